@@ -3,6 +3,8 @@
 //! The tests need `etcd` and `etcdctl` of version 3.4, and one test needs `bbolt`. Tests whose
 //! programs are missing are reported as skipped.
 
+#![allow(clippy::unwrap_used, reason = "clippy exempts tests, but not their helper functions")]
+
 #[path = "process/skipped.rs"]
 mod skipped;
 

@@ -1,7 +1,7 @@
 //! Protobuf messages: the project's own, compiled from `metastore.proto`, and etcd's, compiled from
 //! `etcd/*.proto`. Each package has a module.
 
-#![allow(missing_docs, clippy::all, clippy::pedantic)]
+#![allow(missing_docs, clippy::all, clippy::pedantic, clippy::unwrap_used)]
 
 pub use metastore::v1::*;
 

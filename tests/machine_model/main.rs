@@ -4,6 +4,8 @@
 //! response and every read of a past revision must equal the model's. Every hash must equal that of
 //! a member whose disk never drops anything.
 
+#![allow(clippy::unwrap_used, reason = "clippy exempts tests, but not their helper functions")]
+
 mod actions;
 mod history;
 mod model;
