@@ -35,7 +35,7 @@ pub enum Verdict {
     /// unknown which state is right.
     Undecided(u64),
     /// The state of this member differs from that of a majority of all voters.
-    Accused(u64),
+    MarkedCorrupt(u64),
 }
 
 /// Reports for the newest mark, and the verdicts on them. A new leader begins with an empty
@@ -55,7 +55,7 @@ struct Mark {
     learners: BTreeSet<u64>,
     /// Hash of a majority of the voters, once it is known.
     agreed: Option<Hash>,
-    accused: BTreeSet<u64>,
+    diverged: BTreeSet<u64>,
     undecided: bool,
 }
 
@@ -70,14 +70,14 @@ impl Mark {
             voters: ids(false),
             learners: ids(true),
             agreed: None,
-            accused: BTreeSet::new(),
+            diverged: BTreeSet::new(),
             undecided: false,
         }
     }
 
     /// Returns the number of voters that must have the same hash.
     fn majority(&self) -> usize {
-        if mutant!(AccuseWithoutMajority) {
+        if mutant!(CorruptWithoutMajority) {
             return 1;
         }
         self.voters.len() / 2 + 1
@@ -137,8 +137,8 @@ impl Comparison {
         };
         for Report { member, hash, .. } in of_mark {
             let counts = mark.voters.contains(member) || mark.learners.contains(member);
-            if counts && *hash != agreed && mark.accused.insert(*member) {
-                verdicts.push(Verdict::Accused(*member));
+            if counts && *hash != agreed && mark.diverged.insert(*member) {
+                verdicts.push(Verdict::MarkedCorrupt(*member));
             }
         }
         verdicts

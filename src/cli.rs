@@ -35,7 +35,7 @@ use crate::{
 
 pub use addresses::AddressArgs;
 pub use bench::BenchArgs;
-pub use cert::{CaArgs, CertCommand, ClientCertArgs, MemberArgs, PlaceArgs};
+pub use cert::{CaArgs, CertCommand, ClientCertArgs, MemberArgs, OutputArgs};
 pub use client::{ClientArgs, Secret};
 pub use etcd::EtcdArgs;
 pub use settings::{Refusal, Settings};

@@ -174,7 +174,7 @@ mutants! {
 
     // The consistency check.
     /// The first reported state hash counts as the correct one.
-    AccuseWithoutMajority,
+    CorruptWithoutMajority,
     /// A member that is marked corrupt continues to serve.
     ServeDespiteCorruption,
 

@@ -34,7 +34,7 @@ use workers::Workers;
 const MONITORING_CONNECTIONS: usize = 256;
 
 /// Maximum time for running requests to finish when the node stops.
-const DRAIN_PATIENCE: Duration = Duration::from_millis(1000);
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(1000);
 
 /// Runs a node until a signal stops it or the cluster removes it.
 ///
@@ -80,7 +80,7 @@ pub fn run(config: Config, logger: Logger) -> Result<(), Fatal> {
     // Requests that still run now have used up their time.
     clients.stop();
     if let Ok(members) = node.join() {
-        members.shutdown_timeout(workers::PATIENCE);
+        members.shutdown_timeout(workers::TIMEOUT);
     }
     outcome
 }
@@ -162,7 +162,7 @@ impl Serving {
         let cancel = CancellationToken::new();
         let mut listeners = Vec::new();
         // Each connection needs an open file, whichever listener accepts it.
-        let places = listener::Places::allowed().clients / (1 + others.len());
+        let places = listener::ConnectionLimits::allowed().clients / (1 + others.len());
         for other in others {
             listeners.push(other.listen(clients, &api, places, &cancel, &logger)?);
         }
@@ -185,7 +185,7 @@ impl Serving {
     }
 
     async fn drain(&mut self) {
-        if timeout(DRAIN_PATIENCE, join_all(&mut self.listeners)).await.is_err() {
+        if timeout(DRAIN_TIMEOUT, join_all(&mut self.listeners)).await.is_err() {
             slog::warn!(self.logger, "stopping although requests are still under way");
         }
     }

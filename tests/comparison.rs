@@ -1,7 +1,7 @@
 //! Tests of the corruption check: the leader compares the members' state hashes at a mark and
 //! decides which members are corrupt.
 
-use Verdict::{Accused, Agreed, Undecided};
+use Verdict::{Agreed, MarkedCorrupt, Undecided};
 use metastore::{
     check::{Comparison, Hash, Report, Verdict},
     proto::{LogPosition, Member, Members},
@@ -46,13 +46,13 @@ fn only_a_majority_of_all_voters_marks_a_member_corrupt() {
             "one of three differs",
             &three,
             vec![(1, RIGHT), (2, RIGHT), (3, WRONG)],
-            vec![Agreed(10), Accused(3)],
+            vec![Agreed(10), MarkedCorrupt(3)],
         ),
         (
             "the first to report differs",
             &three,
             vec![(1, WRONG), (2, RIGHT), (3, RIGHT)],
-            vec![Agreed(10), Accused(1)],
+            vec![Agreed(10), MarkedCorrupt(1)],
         ),
         (
             "two of three differ, and the third says nothing",
@@ -67,7 +67,7 @@ fn only_a_majority_of_all_voters_marks_a_member_corrupt() {
             "five, of which two are equally wrong",
             &members(5, 0),
             vec![(1, WRONG), (2, WRONG), (3, RIGHT), (4, RIGHT), (5, RIGHT)],
-            vec![Agreed(10), Accused(1), Accused(2)],
+            vec![Agreed(10), MarkedCorrupt(1), MarkedCorrupt(2)],
         ),
         (
             "five, of which two are equally wrong, and one says nothing",
@@ -79,7 +79,7 @@ fn only_a_majority_of_all_voters_marks_a_member_corrupt() {
             "a learner differs",
             &members(3, 1),
             vec![(4, WRONG), (1, RIGHT), (2, RIGHT), (3, RIGHT)],
-            vec![Agreed(10), Accused(4)],
+            vec![Agreed(10), MarkedCorrupt(4)],
         ),
         (
             "learners are no majority",
@@ -92,7 +92,7 @@ fn only_a_majority_of_all_voters_marks_a_member_corrupt() {
             "the same again",
             &three,
             vec![(1, RIGHT), (2, RIGHT), (3, WRONG), (3, WRONG), (1, RIGHT)],
-            vec![Agreed(10), Accused(3)],
+            vec![Agreed(10), MarkedCorrupt(3)],
         ),
     ] {
         assert_eq!(said(members, &reports), expected, "{who}");
@@ -111,7 +111,7 @@ fn an_undecided_comparison_is_reported_once() {
     assert_eq!(comparison.report(report(3, 10, RIGHT)), []);
     assert_eq!(comparison.report(report(1, 20, RIGHT)), []);
     assert_eq!(comparison.report(report(3, 20, RIGHT)), [Agreed(20)]);
-    assert_eq!(comparison.report(report(2, 20, WRONG)), [Accused(2)]);
+    assert_eq!(comparison.report(report(2, 20, WRONG)), [MarkedCorrupt(2)]);
     // A mark that was decided is not reported as undecided.
     assert_eq!(comparison.begin(at(30), &three), []);
 
@@ -141,7 +141,7 @@ fn only_reports_for_the_newest_mark_count() {
     // The early report of the member that was ahead of the leader counts now.
     assert_eq!(comparison.begin(at(30), &three), []);
     assert_eq!(comparison.report(report(1, 30, RIGHT)), []);
-    assert_eq!(comparison.report(report(2, 30, RIGHT)), [Agreed(30), Accused(3)]);
+    assert_eq!(comparison.report(report(2, 30, RIGHT)), [Agreed(30), MarkedCorrupt(3)]);
 }
 
 #[test]
@@ -154,5 +154,5 @@ fn reports_of_nonmembers_at_the_mark_are_ignored() {
     comparison.begin(at(20), &members(3, 1));
     comparison.report(report(1, 20, RIGHT));
     assert_eq!(comparison.report(report(2, 20, RIGHT)), [Agreed(20)]);
-    assert_eq!(comparison.report(report(4, 20, WRONG)), [Accused(4)]);
+    assert_eq!(comparison.report(report(4, 20, WRONG)), [MarkedCorrupt(4)]);
 }

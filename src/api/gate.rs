@@ -35,7 +35,7 @@ use super::{
 };
 use crate::{
     metrics::Metrics,
-    net::listener::{Held, Tally},
+    net::listener::{Held, RequestCount},
 };
 
 /// Slots beyond the limit that are reserved for operators and probes, so that they still get in
@@ -135,7 +135,7 @@ impl Gate {
     }
 
     /// Takes a slot for a request. Returns `None` when all are taken.
-    fn enter(&self, kind: Kind, own: &Tally) -> Option<Place> {
+    fn enter(&self, kind: Kind, own: &RequestCount) -> Option<Permit> {
         let own = (kind == Kind::Ordinary).then(|| Arc::clone(&own.0));
         let share = own.as_ref().map_or(0, |own| own.fetch_add(1, Ordering::Relaxed));
         let waits = share >= SHARE;
@@ -147,7 +147,7 @@ impl Gate {
         };
         let may_rest = kind == Kind::Lasting { tells: true };
         let metrics = self.metrics.clone();
-        let place = Place { taken: Arc::clone(taken), own, waits, may_rest, metrics };
+        let place = Permit { taken: Arc::clone(taken), own, waits, may_rest, metrics };
         self.metrics.http_requests_in_flight.inc();
         (taken.fetch_add(1, Ordering::Relaxed) < limit).then_some(place)
     }
@@ -157,7 +157,7 @@ impl Gate {
     /// nobody.
     async fn turn(
         &self,
-        place: &Place,
+        place: &Permit,
         request: &mut Request,
     ) -> Result<Option<OwnedSemaphorePermit>, Refusal> {
         if !place.waits {
@@ -185,10 +185,10 @@ impl Gate {
     pub(super) async fn pass_call<'a>(
         &self,
         call: Call,
-        own: &Tally,
+        own: &RequestCount,
         mut request: Request,
         answer: impl FnOnce(Request) -> BoxFuture<'a, Response>,
-    ) -> (Response, Option<Place>) {
+    ) -> (Response, Option<Permit>) {
         let started = Instant::now();
         let place = self.enter(kind_of_call(call), own);
         let turn = match &place {
@@ -209,10 +209,10 @@ impl Gate {
     pub(super) async fn pass_plain<'a>(
         &self,
         plain: Plain,
-        own: &Tally,
+        own: &RequestCount,
         mut request: Request,
         answer: impl FnOnce(Request) -> BoxFuture<'a, Routed>,
-    ) -> (Response, Option<Place>) {
+    ) -> (Response, Option<Permit>) {
         let started = Instant::now();
         let place = self.enter(plain.kind, own);
         let turn = match &place {
@@ -235,7 +235,7 @@ impl Gate {
 }
 
 /// Slot of a request. Dropping it frees the slot, also when the client has disconnected.
-pub struct Place {
+pub struct Permit {
     taken: Arc<AtomicUsize>,
     /// Number of requests in flight on the same connection.
     own: Option<Arc<AtomicUsize>>,
@@ -245,13 +245,13 @@ pub struct Place {
     metrics: Metrics,
 }
 
-impl Held for Option<Place> {
+impl Held for Option<Permit> {
     fn may_rest(&self) -> bool {
         self.as_ref().is_some_and(|place| place.may_rest)
     }
 }
 
-impl Drop for Place {
+impl Drop for Permit {
     fn drop(&mut self) {
         self.taken.fetch_sub(1, Ordering::Relaxed);
         if let Some(own) = &self.own {
@@ -324,17 +324,17 @@ mod tests {
     fn request_slots_are_bounded_and_released() {
         let gate = gate(2, 1);
         let metrics = gate.metrics.clone();
-        let first = gate.enter(Kind::Ordinary, &Tally::default());
-        let second = gate.enter(Kind::Ordinary, &Tally::default());
+        let first = gate.enter(Kind::Ordinary, &RequestCount::default());
+        let second = gate.enter(Kind::Ordinary, &RequestCount::default());
         assert!(first.is_some() && second.is_some());
-        assert!(gate.enter(Kind::Ordinary, &Tally::default()).is_none());
+        assert!(gate.enter(Kind::Ordinary, &RequestCount::default()).is_none());
         assert!(
-            gate.enter(Kind::Operator, &Tally::default()).is_some(),
+            gate.enter(Kind::Operator, &RequestCount::default()).is_some(),
             "operators have places of their own"
         );
         assert_eq!(metrics.http_requests_in_flight.get(), 2);
         drop(first);
-        assert!(gate.enter(Kind::Ordinary, &Tally::default()).is_some());
+        assert!(gate.enter(Kind::Ordinary, &RequestCount::default()).is_some());
         drop(second);
         assert_eq!(metrics.http_requests_in_flight.get(), 0);
     }
@@ -342,25 +342,31 @@ mod tests {
     #[test]
     fn operator_requests_are_bounded_too() {
         let gate = gate(0, 0);
-        let places: Vec<_> =
-            (0..OPERATOR_PLACES).map(|_| gate.enter(Kind::Operator, &Tally::default())).collect();
+        let places: Vec<_> = (0..OPERATOR_PLACES)
+            .map(|_| gate.enter(Kind::Operator, &RequestCount::default()))
+            .collect();
         assert!(places.iter().all(Option::is_some));
-        assert!(gate.enter(Kind::Operator, &Tally::default()).is_none());
+        assert!(gate.enter(Kind::Operator, &RequestCount::default()).is_none());
     }
 
     #[test]
     fn long_lived_streams_leave_slots_for_ordinary_requests() {
         let gate = gate(1, 1);
-        let lasting = gate.enter(LASTING, &Tally::default());
-        assert!(lasting.is_some() && gate.enter(LASTING, &Tally::default()).is_none());
-        assert!(gate.enter(Kind::Ordinary, &Tally::default()).is_some());
+        let lasting = gate.enter(LASTING, &RequestCount::default());
+        assert!(lasting.is_some() && gate.enter(LASTING, &RequestCount::default()).is_none());
+        assert!(gate.enter(Kind::Ordinary, &RequestCount::default()).is_some());
         drop(lasting);
-        assert!(gate.enter(LASTING, &Tally::default()).is_some());
+        assert!(gate.enter(LASTING, &RequestCount::default()).is_some());
     }
 
     /// Sends a request on a connection. Its handler adds a permit to `begun`, then waits for one
     /// from `release`.
-    async fn ask(gate: Gate, own: Tally, begun: Arc<Semaphore>, release: Arc<Semaphore>) -> u16 {
+    async fn ask(
+        gate: Gate,
+        own: RequestCount,
+        begun: Arc<Semaphore>,
+        release: Arc<Semaphore>,
+    ) -> u16 {
         let request = Request::get("/key").body(Body::empty()).expect("a request");
         let answer = |_| -> BoxFuture<'_, Routed> {
             begun.add_permits(1);
@@ -378,10 +384,10 @@ mod tests {
         const BURST: usize = SHARE + TURNS + 1_000;
         let gate = gate(BURST - SHARE, 1);
         let (begun, release) = (Arc::new(Semaphore::new(0)), Arc::new(Semaphore::new(0)));
-        let ask = |own: &Tally| {
+        let ask = |own: &RequestCount| {
             tokio::spawn(ask(gate.clone(), own.clone(), Arc::clone(&begun), Arc::clone(&release)))
         };
-        let (greedy, modest) = (Tally::default(), Tally::default());
+        let (greedy, modest) = (RequestCount::default(), RequestCount::default());
         let mut burst: Vec<_> = (0..BURST).map(|_| ask(&greedy)).collect();
         let begin = async |count: usize| {
             let all = begun.acquire_many(u32::try_from(count).expect("few")).await;
@@ -409,7 +415,7 @@ mod tests {
     fn streams_of_new_events_may_be_left_unread() {
         let may_rest = |request: axum::http::request::Builder| {
             let request = request.body(Body::empty()).expect("a request");
-            gate(9, 9).enter(kind(&request), &Tally::default()).may_rest()
+            gate(9, 9).enter(kind(&request), &RequestCount::default()).may_rest()
         };
         for path in ["/key?watch", "/a/?prefix&watch&revision=2"] {
             assert!(may_rest(Request::get(path)), "{path}");
@@ -440,8 +446,9 @@ mod tests {
                 Box::pin(async { ("a value".into_response(), "/{key}") })
             };
             let gate = gate(max_in_flight, 1);
-            let (response, _) =
-                gate.pass_plain(Plain::of(&request), &Tally::default(), request, answer).await;
+            let (response, _) = gate
+                .pass_plain(Plain::of(&request), &RequestCount::default(), request, answer)
+                .await;
             assert_eq!(response.status().is_success(), max_in_flight == 1);
             let length = response.headers()[CONTENT_LENGTH].to_str().expect("a number");
             assert!(length.parse::<u64>().expect("a number") >= 7);

@@ -26,13 +26,13 @@ use slog::Logger;
 
 use crate::{
     api::{
-        gate::{Gate, Place, Plain, Routed},
+        gate::{Gate, Permit, Plain, Routed},
         http::Passed,
         read_ahead::ReadAhead,
         reads::Reads,
     },
     metrics::Metrics,
-    net::listener::{Service, Tally},
+    net::listener::{RequestCount, Service},
     node::Handle,
 };
 
@@ -64,7 +64,7 @@ const ACCEL_BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering")
 const UNBUFFERED: HeaderValue = HeaderValue::from_static("no");
 
 /// Returns the total time allowed for a body when `received` bytes have arrived.
-fn body_patience(idle_timeout: Duration, received: usize) -> Duration {
+fn body_timeout(idle_timeout: Duration, received: usize) -> Duration {
     let millis = (received as u64).saturating_mul(1000) / MIN_BODY_BYTES_PER_SECOND;
     idle_timeout.saturating_add(Duration::from_millis(millis))
 }
@@ -168,9 +168,9 @@ impl Api {
 pub struct Monitoring(Api);
 
 impl Service for Monitoring {
-    type Held = Option<Place>;
+    type Held = Option<Permit>;
 
-    async fn answer(&self, request: Request, tally: &Tally) -> (Response, Option<Place>) {
+    async fn answer(&self, request: Request, tally: &RequestCount) -> (Response, Option<Permit>) {
         let Self(Api { access, gate, protocols }) = self;
         let refused = access.check(&request).err();
         let plain = Plain::of(&request);
@@ -187,9 +187,9 @@ impl Service for Monitoring {
 // No router stands in front of the protocols: its patterns would treat some keys (`//`, braces, a
 // lone `*`) specially, and matching them would cost every request time.
 impl Service for Api {
-    type Held = Option<Place>;
+    type Held = Option<Permit>;
 
-    async fn answer(&self, request: Request, tally: &Tally) -> (Response, Option<Place>) {
+    async fn answer(&self, request: Request, tally: &RequestCount) -> (Response, Option<Permit>) {
         let Self { access, gate, protocols } = self;
         // Boxed, so that the large future of one protocol is not moved around with requests to the
         // others.

@@ -26,7 +26,7 @@ use tokio::{
 };
 
 use super::{
-    Limits, body_patience,
+    Limits, body_timeout,
     http::{BodyReader, Refusal},
 };
 
@@ -74,9 +74,9 @@ impl ReadAhead {
             if received as u64 + body.size_hint().lower() > self.max_bytes {
                 break Some(body);
             }
-            let late = begun + body_patience(self.idle_timeout, received);
-            let patience = self.idle_timeout.min(late.saturating_duration_since(Instant::now()));
-            match timeout(patience, body.frame()).await {
+            let late = begun + body_timeout(self.idle_timeout, received);
+            let time_limit = self.idle_timeout.min(late.saturating_duration_since(Instant::now()));
+            match timeout(time_limit, body.frame()).await {
                 Err(_) => break Some(body),
                 Ok(None) => break None,
                 Ok(Some(frame)) => {
@@ -90,18 +90,18 @@ impl ReadAhead {
                 }
             }
         };
-        *request.body_mut() = Body::new(Ahead { pieces, rest });
+        *request.body_mut() = Body::new(BufferedBody { pieces, rest });
         Ok(())
     }
 }
 
 /// Body that was read ahead, in part or whole.
-struct Ahead {
+struct BufferedBody {
     pieces: VecDeque<Piece>,
     rest: Option<Body>,
 }
 
-impl HttpBody for Ahead {
+impl HttpBody for BufferedBody {
     type Data = Bytes;
     type Error = axum::Error;
 

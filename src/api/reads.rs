@@ -97,7 +97,7 @@ pub(super) struct AnswerMemory(Arc<OwnedSemaphorePermit>);
 
 /// Thread on which to run a read.
 #[derive(Debug)]
-pub(super) enum Place {
+pub(super) enum ReadThread {
     /// The thread that answers the request: this is faster than handing the read to another one.
     Here,
     /// A blocking thread, after waiting for a scan slot. Holds the memory already reserved for the
@@ -135,7 +135,7 @@ impl Reads {
     }
 
     /// Waits for a slot, as [`Reads::scan_slot`] does, to read a single key from disk
-    /// ([`Place::OnDisk`]).
+    /// ([`ReadThread::OnDisk`]).
     pub(super) async fn disk_slot(&self) -> ReadSlot {
         ReadSlot(acquire(&self.disk, 1).await)
     }
@@ -193,30 +193,30 @@ impl Reads {
         &self,
         is_on_disk: bool,
         stored_bytes: impl FnOnce() -> Result<usize, E>,
-    ) -> Result<Place, E> {
+    ) -> Result<ReadThread, E> {
         if is_on_disk {
-            return Ok(Place::OnDisk);
+            return Ok(ReadThread::OnDisk);
         }
         if self.answers.available_permits() == ANSWERS_KIB {
-            return Ok(Place::Here);
+            return Ok(ReadThread::Here);
         }
         let bytes = stored_bytes()?;
         if bytes <= SMALL_ANSWER_BYTES {
-            return Ok(Place::Here);
+            return Ok(ReadThread::Here);
         }
-        Ok(Place::Aside(Some(self.memory_later(bytes).await)))
+        Ok(ReadThread::Aside(Some(self.memory_later(bytes).await)))
     }
 
-    /// Reserves memory as [`Reads::memory`] does, but waits for it for at most `patience`.
+    /// Reserves memory as [`Reads::memory`] does, but waits for it for at most `time_limit`.
     pub(super) async fn memory_in_time(
         &self,
         bytes: usize,
-        patience: Duration,
+        time_limit: Duration,
     ) -> Result<Option<AnswerMemory>, NoRoom> {
         if bytes <= SMALL_ANSWER_BYTES {
             return Ok(None);
         }
-        timeout(patience, self.memory_later(bytes)).await.map(Some).map_err(|_| NoRoom)
+        timeout(time_limit, self.memory_later(bytes)).await.map(Some).map_err(|_| NoRoom)
     }
 }
 
@@ -262,7 +262,7 @@ mod tests {
     async fn reads_of_single_keys_on_disk_do_not_wait_for_scans() {
         let reads = Reads::new();
         let unasked = || Err("it is not to be asked");
-        assert!(matches!(reads.place(true, unasked).await, Ok(Place::OnDisk)));
+        assert!(matches!(reads.place(true, unasked).await, Ok(ReadThread::OnDisk)));
         let _scans = acquire(&reads.scans, max_scans() as u32).await;
         let mut slots = Vec::new();
         for _ in 0..MAX_DISK_READS {
@@ -276,18 +276,21 @@ mod tests {
         let reads = Reads::new();
         let large = || Ok::<_, ()>(SMALL_ANSWER_BYTES + 1);
         let unasked = || Err("it is not to be asked");
-        assert!(matches!(reads.place(false, unasked).await, Ok(Place::Here)));
+        assert!(matches!(reads.place(false, unasked).await, Ok(ReadThread::Here)));
         let first = reads.memory(1 << 20).expect("nothing is taken").expect("a large one");
         let small = reads.place(false, || Ok::<_, ()>(SMALL_ANSWER_BYTES)).await;
-        assert!(matches!(small, Ok(Place::Here)));
-        let Ok(Place::Aside(Some(memory))) = reads.place(false, large).await else {
+        assert!(matches!(small, Ok(ReadThread::Here)));
+        let Ok(ReadThread::Aside(Some(memory))) = reads.place(false, large).await else {
             panic!("a large one is read aside");
         };
         let rest = reads.memory((ANSWERS_KIB - (1 << 10) - 65) << 10).expect("what is left");
         let mut waits = Box::pin(reads.place(false, large));
         assert!(poll!(&mut waits).is_pending(), "there is no memory");
         drop(rest);
-        assert!(matches!(poll!(&mut waits), std::task::Poll::Ready(Ok(Place::Aside(Some(_))))));
+        assert!(matches!(
+            poll!(&mut waits),
+            std::task::Poll::Ready(Ok(ReadThread::Aside(Some(_))))
+        ));
         let rest = reads.memory((ANSWERS_KIB - (1 << 10) - 65) << 10).expect("what is left");
         // The value has grown meanwhile, shrunk, or kept its size.
         let after = |bytes| reads.memory_after(Some(memory.clone()), bytes);
@@ -295,7 +298,7 @@ mod tests {
         assert!(matches!(after(1), Ok(None)));
         assert!(matches!(after(SMALL_ANSWER_BYTES + 1), Ok(Some(_))));
         drop((first, rest, memory));
-        assert!(matches!(reads.place(false, unasked).await, Ok(Place::Here)));
+        assert!(matches!(reads.place(false, unasked).await, Ok(ReadThread::Here)));
     }
 
     #[tokio::test]

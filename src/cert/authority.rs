@@ -11,7 +11,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _};
 use time::OffsetDateTime;
 use x509_parser::{certificate::X509Certificate, extensions::GeneralName, prelude::FromDer as _};
 
-use super::{files::Pair, subject::host_of};
+use super::{files::PemPair, subject::host_of};
 use crate::error::Fatal;
 
 /// Length of a serial number, in bytes. It is random, so that two certificates never share one.
@@ -55,7 +55,7 @@ impl Authority {
     }
 
     /// Reads a CA from its files, and checks that it can sign.
-    pub fn read(files: &Pair) -> Result<(Self, Old), Fatal> {
+    pub fn read(files: &PemPair) -> Result<(Self, Old), Fatal> {
         let certificate = &files.certificate;
         if !certificate.exists() {
             let dir = certificate.parent().unwrap_or(Path::new("."));

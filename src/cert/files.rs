@@ -20,14 +20,14 @@ const DIR_MODE: u32 = 0o700;
 
 /// Files of a certificate and its key.
 #[derive(Debug, Clone)]
-pub struct Pair {
+pub struct PemPair {
     /// File of the certificate.
     pub certificate: PathBuf,
     /// File of the key.
     pub key: PathBuf,
 }
 
-impl Pair {
+impl PemPair {
     /// Returns the files of the CA.
     pub fn of_ca(dir: &Path) -> Self {
         Self::named(dir, "ca")
@@ -95,7 +95,7 @@ impl Pair {
     }
 }
 
-impl fmt::Display for Pair {
+impl fmt::Display for PemPair {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} and {}", self.certificate.display(), self.key.display())
     }

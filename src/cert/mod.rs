@@ -17,7 +17,7 @@ use crate::error::Fatal;
 pub use subject::{MemberNames, UserName};
 
 use authority::Authority;
-use files::Pair;
+use files::PemPair;
 
 /// Time by which a certificate is valid before it is made, because the clocks of machines differ.
 const CLOCK_SKEW: Duration = Duration::from_secs(3600);
@@ -34,7 +34,7 @@ pub type Report = String;
 
 /// Directory of the files, and what to make there.
 #[derive(Debug, Clone)]
-pub struct Place {
+pub struct Output {
     /// Directory of the CA and of all certificates.
     pub dir: PathBuf,
     /// Lifetime of the new certificate. `None` for the default, or for that of the old one.
@@ -43,7 +43,7 @@ pub struct Place {
     pub renews: bool,
 }
 
-impl Place {
+impl Output {
     /// Returns the period of a certificate that is made now.
     fn period(
         &self,
@@ -62,8 +62,8 @@ impl Place {
 ///
 /// # Errors
 /// Fails if there is a CA already, or none to renew, or if the files cannot be written.
-pub fn make_ca(place: &Place, name: Option<&str>) -> Result<Report, Fatal> {
-    let files = Pair::of_ca(&place.dir);
+pub fn make_ca(place: &Output, name: Option<&str>) -> Result<Report, Fatal> {
+    let files = PemPair::of_ca(&place.dir);
     let (authority, old) = if place.renews {
         let (authority, old) = Authority::read(&files)?;
         if name.is_some_and(|name| Some(name) != old.common_name.as_deref()) {
@@ -101,17 +101,17 @@ pub fn make_ca(place: &Place, name: Option<&str>) -> Result<Report, Fatal> {
 /// # Errors
 /// Fails if there is no CA, if a certificate exists already, or none to renew, or if the files
 /// cannot be written.
-pub fn make_members(place: &Place, members: &[MemberNames]) -> Result<Report, Fatal> {
+pub fn make_members(place: &Output, members: &[MemberNames]) -> Result<Report, Fatal> {
     let subjects = members.iter().map(|member| (format!("member-{}", member.file_stem()), member));
     let files: Vec<_> =
-        subjects.map(|(stem, member)| (Pair::named(&place.dir, &stem), member)).collect();
+        subjects.map(|(stem, member)| (PemPair::named(&place.dir, &stem), member)).collect();
     for (at, (pair, member)) in files.iter().enumerate() {
         if files[..at].iter().any(|(other, _)| other.certificate == pair.certificate) {
             let what = format!("{} is named for two members", member.first());
             return Err(Fatal::new(what, "separate the names of one member by commas"));
         }
     }
-    let ca = Pair::of_ca(&place.dir).certificate;
+    let ca = PemPair::of_ca(&place.dir).certificate;
     let mut report = Vec::new();
     for (pair, until, params) in
         issue(place, &files, |member, old| member.params(old.map_or(&[], |old| &old.names)))?
@@ -137,9 +137,9 @@ pub fn make_members(place: &Place, members: &[MemberNames]) -> Result<Report, Fa
 ///
 /// # Errors
 /// Fails like [`make_members`].
-pub fn make_client(place: &Place, user: &UserName) -> Result<Report, Fatal> {
-    let files = [(Pair::named(&place.dir, &format!("client-{}", user.file_stem())), user)];
-    let ca = Pair::of_ca(&place.dir).certificate;
+pub fn make_client(place: &Output, user: &UserName) -> Result<Report, Fatal> {
+    let files = [(PemPair::named(&place.dir, &format!("client-{}", user.file_stem())), user)];
+    let ca = PemPair::of_ca(&place.dir).certificate;
     let mut report = Vec::new();
     for (pair, until, _) in
         issue(place, &files, |user, old| match old.and_then(|old| old.common_name.as_deref()) {
@@ -164,11 +164,11 @@ pub fn make_client(place: &Place, user: &UserName) -> Result<Report, Fatal> {
 
 /// Issues a certificate for each subject, with a new key. Writes nothing unless all can be issued.
 fn issue<'a, T>(
-    place: &Place,
-    subjects: &'a [(Pair, T)],
+    place: &Output,
+    subjects: &'a [(PemPair, T)],
     params: impl Fn(&T, Option<&authority::Old>) -> Result<CertificateParams, Fatal>,
-) -> Result<Vec<(&'a Pair, time::Date, CertificateParams)>, Fatal> {
-    let (authority, ca) = Authority::read(&Pair::of_ca(&place.dir))?;
+) -> Result<Vec<(&'a PemPair, time::Date, CertificateParams)>, Fatal> {
+    let (authority, ca) = Authority::read(&PemPair::of_ca(&place.dir))?;
     if ca.period.end <= OffsetDateTime::now_utc() {
         let what = format!("the CA in {} has expired", place.dir.display());
         let dir = place.dir.display();

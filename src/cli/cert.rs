@@ -9,7 +9,7 @@ use std::{
 use clap::{Args, Subcommand};
 
 use crate::{
-    cert::{self, MemberNames, Place, UserName},
+    cert::{self, MemberNames, Output, UserName},
     config::parse_duration,
     error::Fatal,
 };
@@ -40,7 +40,7 @@ pub struct CaArgs {
 
     /// Directory and lifetime.
     #[command(flatten)]
-    pub place: PlaceArgs,
+    pub place: OutputArgs,
 }
 
 /// Options of `cert member`.
@@ -53,7 +53,7 @@ pub struct MemberArgs {
 
     /// Directory and lifetime.
     #[command(flatten)]
-    pub place: PlaceArgs,
+    pub place: OutputArgs,
 }
 
 /// Options of `cert client`.
@@ -65,12 +65,12 @@ pub struct ClientCertArgs {
 
     /// Directory and lifetime.
     #[command(flatten)]
-    pub place: PlaceArgs,
+    pub place: OutputArgs,
 }
 
 /// Options that the commands share.
 #[derive(Debug, Clone, Args)]
-pub struct PlaceArgs {
+pub struct OutputArgs {
     /// Directory of the CA and of all certificates.
     #[arg(long, value_name = "DIR", default_value = "certs")]
     pub dir: PathBuf,
@@ -85,8 +85,8 @@ pub struct PlaceArgs {
     pub renew: bool,
 }
 
-impl From<PlaceArgs> for Place {
-    fn from(PlaceArgs { dir, valid, renew }: PlaceArgs) -> Self {
+impl From<OutputArgs> for Output {
+    fn from(OutputArgs { dir, valid, renew }: OutputArgs) -> Self {
         Self { dir, lifetime: valid, renews: renew }
     }
 }

@@ -9,7 +9,7 @@ use crate::{config::Config, error::Fatal, logging, run, storage::private};
 
 /// Maximum time for which a start waits until other users have lost access to the files of earlier
 /// versions. An ordinary store needs far less.
-const CLOSING_PATIENCE: Duration = Duration::from_millis(250);
+const CLOSING_TIMEOUT: Duration = Duration::from_millis(250);
 
 impl Settings {
     /// Runs the node until it stops, or the command until it is finished.
@@ -61,7 +61,7 @@ fn close_to_others(config: &Config, logger: &Logger) {
     };
     match thread::Builder::new().name("modes".into()).spawn(close) {
         Ok(_) => {
-            let _goes_on_beside_the_node = closed.recv_timeout(CLOSING_PATIENCE);
+            let _goes_on_beside_the_node = closed.recv_timeout(CLOSING_TIMEOUT);
         }
         Err(cause) => failed(logger, cause),
     }

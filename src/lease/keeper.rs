@@ -37,7 +37,7 @@ enum Phase {
 
 /// A `RenewLeases` proposal in flight.
 #[derive(Debug)]
-struct Renewing {
+struct RenewalProposal {
     proposal: u64,
     /// For each lease, the `renewal` that it had, and the keep-alives that wait for a new one.
     leases: BTreeMap<i64, (Option<u64>, Vec<Asked>)>,
@@ -45,7 +45,7 @@ struct Renewing {
 
 /// An expiry or a checkpoint in flight, which names leases and their `renewal`.
 #[derive(Debug)]
-struct Naming {
+struct LeaseProposal {
     proposal: u64,
     leases: Vec<LeaseRenewal>,
 }
@@ -67,9 +67,9 @@ pub struct Keeper {
     /// Number of the last round, read or proposal.
     last_number: u64,
     // At most one proposal of each kind is in flight, so that the log sets the pace.
-    renewing: Option<Renewing>,
-    expiring: Option<Naming>,
-    checkpointing: Option<Naming>,
+    renewing: Option<RenewalProposal>,
+    expiring: Option<LeaseProposal>,
+    checkpointing: Option<LeaseProposal>,
     /// Tick before which nothing that failed is tried again.
     retry_at: u64,
     /// Tick of the last checkpoint.
@@ -304,7 +304,7 @@ impl Keeper {
         }
         self.expiry_budget -= leases.len() as u64;
         let op = Op::ExpireLeases(ExpireLeases { term, leases: leases.clone() });
-        self.expiring = Some(Naming { proposal, leases });
+        self.expiring = Some(LeaseProposal { proposal, leases });
         effects.push(Effect::Propose(proposal, op));
     }
 
@@ -318,7 +318,7 @@ impl Keeper {
         let ids = asked.keys().copied().collect();
         let leases =
             asked.into_iter().map(|(id, asked)| (id, (self.table.renewal(id), asked))).collect();
-        self.renewing = Some(Renewing { proposal, leases });
+        self.renewing = Some(RenewalProposal { proposal, leases });
         effects.push(Effect::Propose(proposal, Op::RenewLeases(RenewLeases { ids })));
     }
 
@@ -339,7 +339,7 @@ impl Keeper {
         }
         self.checkpointed_at = self.now;
         let op = Op::CheckpointLeases(CheckpointLeases { term, leases: leases.clone() });
-        self.checkpointing = Some(Naming { proposal, leases });
+        self.checkpointing = Some(LeaseProposal { proposal, leases });
         effects.push(Effect::Propose(proposal, op));
     }
 

@@ -23,7 +23,7 @@ use super::{
     leases::lost_key,
     store::{
         decode,
-        large_values::{Pointer, Whole},
+        large_values::{Pointer, ValueResolver},
     },
     writes::{KeyState, Writes},
 };
@@ -77,7 +77,7 @@ pub(super) fn defer(
 /// Builds the next batch of the deferred deletions of a store, with about as many keys as `limit`
 /// allows. Returns the batch and the state of the store after it.
 pub(super) fn step<R: Reader + Sync>(
-    reader: &Whole<R>,
+    reader: &ValueResolver<R>,
     applied: AppliedState,
     limit: Size,
 ) -> Result<(Batch, AppliedState), Fatal> {
@@ -127,7 +127,7 @@ struct Found {
 }
 
 fn find<R: Reader + Sync>(
-    reader: &Whole<R>,
+    reader: &ValueResolver<R>,
     applied: &AppliedState,
     deletion: &Deletion,
     limit: Size,
@@ -154,7 +154,7 @@ fn find<R: Reader + Sync>(
 type Rows<'a> = Box<dyn Iterator<Item = Result<(Bytes, Bytes), Fatal>> + 'a>;
 
 /// Reads the rows in `current` that a deletion still has to delete, as they are stored.
-fn rows<'a, R: Reader + Sync>(reader: &'a Whole<R>, deletion: &Deletion) -> Rows<'a> {
+fn rows<'a, R: Reader + Sync>(reader: &'a ValueResolver<R>, deletion: &Deletion) -> Rows<'a> {
     let Deletion { from, to, lease, .. } = deletion;
     if *lease == 0 {
         let upper = to.clone().map_or(Bound::Unbounded, Bound::Excluded);
@@ -173,7 +173,7 @@ fn rows<'a, R: Reader + Sync>(reader: &'a Whole<R>, deletion: &Deletion) -> Rows
 /// Returns the state of a key from its row. If the row is a pointer, the value is read only if the
 /// deletion cannot reference the previous change.
 fn state<R: Reader + Sync>(
-    reader: &Whole<R>,
+    reader: &ValueResolver<R>,
     compacted: u64,
     key: &Bytes,
     row: Bytes,

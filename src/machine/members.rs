@@ -13,7 +13,7 @@ use crate::proto::{
 };
 
 /// Outcome of a command, and the new members if they change.
-pub(super) type Ruling = (Outcome, Option<Members>);
+pub(super) type Decision = (Outcome, Option<Members>);
 
 /// Number of bits in a cluster id. Every JSON reader can represent 53 bits without rounding.
 const CLUSTER_ID_BITS: u32 = 53;
@@ -73,7 +73,7 @@ pub fn voters_after(members: &Members, change: &Op) -> Option<Vec<u64>> {
 }
 
 /// Adds a learner. The call is idempotent for the same id and URL.
-pub(super) fn add(members: &Members, add: &AddMember) -> Ruling {
+pub(super) fn add(members: &Members, add: &AddMember) -> Decision {
     let AddMember { id, peer_url, promote_when_caught_up } = add;
     if *id == 0 {
         return conflict("a member's id is at least 1");
@@ -106,7 +106,7 @@ pub(super) fn add(members: &Members, add: &AddMember) -> Ruling {
 
 /// Promotes a learner that has started to a voter. Only the leader knows whether the learner has
 /// caught up, and checks it before it proposes the promotion.
-pub(super) fn promote(members: &Members, id: u64) -> Ruling {
+pub(super) fn promote(members: &Members, id: u64) -> Decision {
     let Some(present) = member(members, id) else { return not_found(id) };
     if !present.learner {
         return unchanged(present);
@@ -121,7 +121,7 @@ pub(super) fn promote(members: &Members, id: u64) -> Ruling {
 }
 
 /// Removes a member; its id can never be used again.
-pub(super) fn remove(members: &Members, id: u64) -> Ruling {
+pub(super) fn remove(members: &Members, id: u64) -> Decision {
     let Some(present) = member(members, id) else { return not_found(id) };
     let voters = members.members.iter().filter(|member| !member.learner).count();
     if !present.learner && voters == 1 {
@@ -135,7 +135,7 @@ pub(super) fn remove(members: &Members, id: u64) -> Ruling {
 }
 
 /// Binds an incarnation to a member that has none.
-pub(super) fn bind_incarnation(members: &Members, bind: &BindIncarnation) -> Ruling {
+pub(super) fn bind_incarnation(members: &Members, bind: &BindIncarnation) -> Decision {
     let BindIncarnation { id, incarnation } = *bind;
     let Some(present) = member(members, id) else { return not_found(id) };
     if incarnation == 0 {
@@ -154,7 +154,7 @@ pub(super) fn bind_incarnation(members: &Members, bind: &BindIncarnation) -> Rul
 }
 
 /// Sets the address at which clients reach a member.
-pub(super) fn set_client_url(members: &Members, set: &SetClientUrl) -> Ruling {
+pub(super) fn set_client_url(members: &Members, set: &SetClientUrl) -> Decision {
     let Some(present) = member(members, set.id) else { return not_found(set.id) };
     if present.client_url == set.client_url {
         return unchanged(present);
@@ -163,7 +163,7 @@ pub(super) fn set_client_url(members: &Members, set: &SetClientUrl) -> Ruling {
 }
 
 /// Sets the address at which other members reach a member.
-pub(super) fn set_peer_url(members: &Members, set: &SetPeerUrl) -> Ruling {
+pub(super) fn set_peer_url(members: &Members, set: &SetPeerUrl) -> Decision {
     let Some(present) = member(members, set.id) else { return not_found(set.id) };
     if present.peer_url == set.peer_url {
         return unchanged(present);
@@ -175,15 +175,15 @@ pub(super) fn set_peer_url(members: &Members, set: &SetPeerUrl) -> Ruling {
 }
 
 /// Refuses a command that conflicts with the current members.
-pub(super) fn conflict(why: impl Into<String>) -> Ruling {
+pub(super) fn conflict(why: impl Into<String>) -> Decision {
     (Outcome { result: Some(outcome::Result::Conflict(why.into())), ..Outcome::default() }, None)
 }
 
-fn not_found(id: u64) -> Ruling {
+fn not_found(id: u64) -> Decision {
     (Outcome { result: Some(outcome::Result::MemberNotFound(id)), ..Outcome::default() }, None)
 }
 
-fn unchanged(member: &Member) -> Ruling {
+fn unchanged(member: &Member) -> Decision {
     (took_effect(member.clone()), None)
 }
 
@@ -196,7 +196,7 @@ fn url_owner(members: &Members, peer_url: &str) -> Option<u64> {
 }
 
 /// Changes one member, which must exist.
-fn update(members: &Members, id: u64, change: impl FnOnce(&mut Member)) -> Ruling {
+fn update(members: &Members, id: u64, change: impl FnOnce(&mut Member)) -> Decision {
     let mut after = members.clone();
     let Some(member) = after.members.iter_mut().find(|member| member.id == id) else {
         return not_found(id);

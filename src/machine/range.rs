@@ -11,7 +11,7 @@ use super::{
     store::{
         kv_ref::{EncodedPairs, PairRef},
         page_counts::{Page, PageCounts},
-        read_view::{At, Keys, ReadView, key_value},
+        read_view::{Keys, ReadView, RevisionReader, key_value},
     },
 };
 use crate::{
@@ -162,7 +162,11 @@ pub(super) fn header(revision: u64) -> ResponseHeader {
 }
 
 /// Offers every pair to the selection until it needs no more. Returns the total number of keys.
-fn select<R: Reader>(at: &At<'_, R>, keys: &Keys, selection: &mut Selection<'_>) -> Stopped<u64> {
+fn select<R: Reader>(
+    at: &RevisionReader<'_, R>,
+    keys: &Keys,
+    selection: &mut Selection<'_>,
+) -> Stopped<u64> {
     let request = selection.request;
     if let Keys::One(key) = keys {
         // A single value may be large, so it is moved, not copied.

@@ -1,7 +1,7 @@
 //! The state machine: applies committed log entries as one atomic batch.
 
 mod deleting;
-mod settling;
+mod relocation;
 mod step;
 
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use std::sync::Arc;
 use prost::Message;
 use raft::eraftpb::Entry;
 
-use settling::Settling;
+use relocation::Relocation;
 use step::{Decoded, Step};
 
 use super::{
@@ -17,7 +17,7 @@ use super::{
     deletions::{self, Size},
     lookups, members,
     store::{
-        cache::{Ahead, RecordCache},
+        cache::{Prefetched, RecordCache},
         decode, format,
         seqlock::{SeqLock, Writer},
     },
@@ -62,7 +62,7 @@ pub struct StateMachine<E> {
     auth: Arc<SharedAuth>,
     /// Stored format version of the database, if it has one already.
     format: Option<u32>,
-    settling: Settling,
+    relocation: Relocation,
     /// Maximum size of the deletions in one batch.
     at_once: Size,
 }
@@ -116,10 +116,10 @@ impl<E: Engine> StateMachine<E> {
         let epoch = Writer(Arc::new(SeqLock::new(applied.revision, applied.compacted)));
         let auth = Arc::new(SharedAuth::new(Arc::new(Auth::load(&engine)?)));
         let store = RecordCache::new(engine);
-        let settling = Settling::default();
+        let relocation = Relocation::default();
         let at_once = Size::OF_BATCH;
         let mut machine =
-            Self { store, epoch, applied, members, alarms, auth, format, settling, at_once };
+            Self { store, epoch, applied, members, alarms, auth, format, relocation, at_once };
         machine.finish_deletions()?;
         machine.note_compaction()?;
         Ok(machine)
@@ -208,7 +208,7 @@ impl<E: Engine> StateMachine<E> {
     }
 
     /// Prefetches the records that the commands of a batch will read.
-    fn look_up(&self, previous: bool, batch: &[Decoded<'_>]) -> Result<Ahead<'_, E>, Fatal> {
+    fn look_up(&self, previous: bool, batch: &[Decoded<'_>]) -> Result<Prefetched<'_, E>, Fatal> {
         let (mut whole, mut counted) = (Vec::new(), Vec::new());
         for payload in batch.iter().filter_map(|decoded| decoded.payload.as_ref().ok()) {
             let may_count = !previous && payload.version >= APART;
@@ -231,7 +231,7 @@ impl<E: Engine> StateMachine<E> {
         alarms: Option<Arc<Alarms>>,
     ) -> Result<(), Fatal> {
         let point_from = self.point_from();
-        self.settling.note_written(batch.bytes());
+        self.relocation.note_written(batch.bytes());
         if applied.deleting {
             self.epoch.begin_steps()
         } else {

@@ -15,10 +15,10 @@ use super::{
         history::{self, ChangesPage},
         key_history,
         kv_ref::PairRef,
-        large_values::{self, Pointer, Whole, is_pointer},
+        large_values::{self, Pointer, ValueResolver, is_pointer},
         page_counts::PageCounts,
         read_view::ReadView,
-        seqlock::{Reading, SeqLock},
+        seqlock::{OptimisticRead, SeqLock},
     },
     txn,
     writes::Writes,
@@ -29,7 +29,7 @@ use crate::{
         Alarms, AppliedState, Caller, Change, KeyRecord, LeaseRecord, LogPosition, Refused,
         etcdserverpb::{RangeRequest, RangeResponse, TxnRequest, TxnResponse},
     },
-    storage::{Engine, Family, Kept},
+    storage::{Engine, Family, HistoryPin},
 };
 
 /// Read access to the state machine's database, from any thread. Each call sees whole apply
@@ -71,8 +71,9 @@ impl<E: Engine> View<E> {
     /// # Errors
     /// When the disk refuses the read or the record is damaged.
     pub fn get(&self, key: &[u8]) -> Result<Option<KeyRecord>, Fatal> {
-        let read_short =
-            |reading: &Reading<'_>| decode::read(&self.store.as_of(reading), Family::Current, key);
+        let read_short = |reading: &OptimisticRead<'_>| {
+            decode::read(&self.store.as_of(reading), Family::Current, key)
+        };
         if let Some(read) = self.epoch.read(read_short) {
             return read;
         }
@@ -141,8 +142,8 @@ impl<E: Engine> View<E> {
         // A single record is consistent by itself, and a database snapshot costs more than reading
         // the record.
         let is_short = request.range_end.is_empty() && request.revision <= 0;
-        let read_short = |reading: &Reading<'_>| {
-            let Reading { revision, compacted, .. } = *reading;
+        let read_short = |reading: &OptimisticRead<'_>| {
+            let OptimisticRead { revision, compacted, .. } = *reading;
             let reader = &self.store.as_of(reading);
             let moment = ReadView { reader, revision, compacted, is_deleting: false };
             range::encoded(&moment, request, max_bytes, &self.counts)
@@ -368,19 +369,19 @@ impl<E: Engine> View<E> {
 
     /// Holds the garbage collection floor, so that a database snapshot taken after this keeps all
     /// current history. Otherwise a later compaction would remove history even from the snapshot.
-    fn keep_history(&self) -> Result<Kept, Fatal> {
+    fn keep_history(&self) -> Result<HistoryPin, Fatal> {
         Ok(self.engine().floor().keep(self.compacted()?))
     }
 
     /// Holds the garbage collection floor for the changes that pointers refer to. Call this before
     /// taking a database snapshot.
-    fn keep_pointed(&self) -> Kept {
+    fn keep_pointed(&self) -> HistoryPin {
         self.engine().floor().keep(u64::MAX)
     }
 
     /// Takes a database snapshot. Its reader resolves pointers to whole records.
-    fn freeze(&self) -> Whole<E::Frozen<'_>> {
-        Whole(self.engine().freeze())
+    fn freeze(&self) -> ValueResolver<E::Frozen<'_>> {
+        ValueResolver(self.engine().freeze())
     }
 
     /// Runs a read on one database snapshot. The snapshot has the whole history from `oldest` on,
@@ -388,7 +389,7 @@ impl<E: Engine> View<E> {
     fn read<T>(
         &self,
         oldest: i64,
-        read: impl FnOnce(&ReadView<'_, Whole<E::Frozen<'_>>>) -> Stopped<T>,
+        read: impl FnOnce(&ReadView<'_, ValueResolver<E::Frozen<'_>>>) -> Stopped<T>,
     ) -> Ruled<T> {
         // The floor must be held before the snapshot is taken, because garbage collection removes
         // history from snapshots too.

@@ -56,12 +56,12 @@ const AUTHORITY: &[u8] = b"etcd";
 pub(crate) struct Received<R> {
     reader: R,
     /// `None` once no more replacements are possible.
-    opening: Option<Opening>,
+    opening: Option<Preface>,
 }
 
 /// Data up to the end of the first headers. For a client that sent a URL there, all data.
 #[derive(Debug, Default)]
-struct Opening {
+struct Preface {
     /// Bytes that were not passed on yet.
     bytes: BytesMut,
     /// Number of these bytes that are ready to be passed on.
@@ -78,7 +78,7 @@ struct Opening {
 
 impl<R> Received<R> {
     pub(crate) fn new(reader: R) -> Self {
-        Self { reader, opening: Some(Opening::default()) }
+        Self { reader, opening: Some(Preface::default()) }
     }
 }
 
@@ -111,7 +111,7 @@ impl<R: AsyncRead + Unpin> AsyncRead for Received<R> {
     }
 }
 
-impl Opening {
+impl Preface {
     /// Ends the inspection, and passes on all data.
     fn end(&mut self) {
         (self.seen, self.is_over) = (self.bytes.len(), true);

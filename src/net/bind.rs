@@ -176,13 +176,13 @@ impl From<TcpListener> for Sockets {
 }
 
 /// Sockets registered with the tokio runtime.
-pub(crate) struct Accepting {
+pub(crate) struct AsyncSockets {
     sockets: Vec<tokio::net::TcpListener>,
     /// Counter that selects the socket to poll first, so that all get their turn.
     turn: AtomicUsize,
 }
 
-impl Accepting {
+impl AsyncSockets {
     /// Registers the sockets with the runtime.
     ///
     /// # Errors
@@ -214,7 +214,7 @@ mod tests {
         let one = listen(([127, 0, 0, 1], 0).into()).expect("a free port");
         let other = listen(([127, 0, 0, 2], 0).into()).expect("a free port");
         let addresses = [one.local_addr().expect("bound"), other.local_addr().expect("bound")];
-        let accepting = Accepting::new(Sockets(vec![one, other])).expect("a runtime");
+        let accepting = AsyncSockets::new(Sockets(vec![one, other])).expect("a runtime");
         for address in addresses.into_iter().cycle().take(6) {
             let connecting = TcpStream::connect(address);
             let (connected, accepted) = tokio::join!(connecting, accepting.accept());

@@ -14,27 +14,27 @@ use hyper::body::{Frame, SizeHint};
 /// body alone is too early: HTTP/2 takes a whole piece from a body once its client has room for one
 /// byte of it, and then buffers the rest itself.
 pub fn holding<T: Send + Sync + 'static>(body: Body, held: T) -> Body {
-    Body::new(Holding { body, held: Some(Arc::new(held)) })
+    Body::new(GuardedBody { body, held: Some(Arc::new(held)) })
 }
 
-struct Holding<T> {
+struct GuardedBody<T> {
     body: Body,
     held: Option<Arc<T>>,
 }
 
 /// Piece of a body, with a value that is kept as long as the piece exists.
-pub(crate) struct Kept<H> {
+pub(crate) struct GuardedChunk<H> {
     pub(crate) data: Bytes,
     pub(crate) _held: H,
 }
 
-impl<H> AsRef<[u8]> for Kept<H> {
+impl<H> AsRef<[u8]> for GuardedChunk<H> {
     fn as_ref(&self) -> &[u8] {
         &self.data
     }
 }
 
-impl<T: Send + Sync + 'static> HttpBody for Holding<T> {
+impl<T: Send + Sync + 'static> HttpBody for GuardedBody<T> {
     type Data = Bytes;
     type Error = axum::Error;
 
@@ -45,7 +45,7 @@ impl<T: Send + Sync + 'static> HttpBody for Holding<T> {
         match Pin::new(&mut self.body).poll_frame(cx) {
             Poll::Ready(Some(Ok(frame))) => {
                 let held = self.held.clone();
-                let keep = |data| Bytes::from_owner(Kept { data, _held: held });
+                let keep = |data| Bytes::from_owner(GuardedChunk { data, _held: held });
                 Poll::Ready(Some(Ok(frame.map_data(keep))))
             }
             Poll::Ready(end) => {

@@ -32,9 +32,9 @@ use tokio_util::sync::CancellationToken;
 use tonic::codegen::Service as _;
 
 use super::{
-    body_guard::Kept,
+    body_guard::GuardedChunk,
     drain_body::with_leftover,
-    head_timeout::Opening,
+    head_timeout::HeadProgress,
     identity::{Origin, TlsIdentity},
     requests::Arrivals,
     slots::Slot,
@@ -64,7 +64,7 @@ pub trait Service: Clone + Send + Sync + 'static {
     fn answer(
         &self,
         request: Request,
-        tally: &Tally,
+        tally: &RequestCount,
     ) -> impl Future<Output = (Response, Self::Held)> + Send;
 }
 
@@ -84,7 +84,7 @@ impl Held for () {
 impl Service for Router {
     type Held = ();
 
-    async fn answer(&self, request: Request, _: &Tally) -> (Response, ()) {
+    async fn answer(&self, request: Request, _: &RequestCount) -> (Response, ()) {
         // A `Router` is always ready.
         let Ok(response) = self.clone().call(request).await;
         (response, ())
@@ -93,19 +93,19 @@ impl Service for Router {
 
 /// Number of requests of one connection in flight, as counted by the service. Clones share it.
 #[derive(Debug, Clone, Default)]
-pub struct Tally(pub Arc<AtomicUsize>);
+pub struct RequestCount(pub Arc<AtomicUsize>);
 
 /// State of one connection.
 pub(crate) struct Connection {
     slot: Slot,
-    tally: Tally,
+    tally: RequestCount,
     /// Time in which a client may receive nothing.
-    patience: Duration,
+    time_limit: Duration,
     /// Cancelled when the connection must end after its requests in progress.
     closing: CancellationToken,
     /// Queue for work in the connection's task.
     arrivals: Arrivals,
-    opening: Opening,
+    opening: HeadProgress,
     // A lock because all answers share this, though all run in the connection's task. Held for one
     // insertion or removal.
     deliveries: Mutex<Deliveries>,
@@ -126,12 +126,12 @@ type Due = (Instant, u64, u64);
 impl Connection {
     pub(crate) fn new(
         slot: Slot,
-        patience: Duration,
+        time_limit: Duration,
         closing: CancellationToken,
         arrivals: Arrivals,
     ) -> Arc<Self> {
         let (tally, opening, deliveries) = Default::default();
-        Arc::new(Self { slot, tally, patience, closing, arrivals, opening, deliveries })
+        Arc::new(Self { slot, tally, time_limit, closing, arrivals, opening, deliveries })
     }
 
     pub(crate) fn closing(&self) -> &CancellationToken {
@@ -142,7 +142,7 @@ impl Connection {
         &self.arrivals
     }
 
-    pub(crate) fn opening(&self) -> &Opening {
+    pub(crate) fn opening(&self) -> &HeadProgress {
         &self.opening
     }
 
@@ -168,7 +168,7 @@ impl Connection {
         loop {
             let now = Instant::now();
             // No later piece can be due before that.
-            let mut next = now + self.patience;
+            let mut next = now + self.time_limit;
             {
                 let Deliveries { due, given_up, .. } = &mut *self.deliveries.lock();
                 let later = due.split_off(&(now, u64::MAX, u64::MAX));
@@ -178,7 +178,7 @@ impl Connection {
                     given_up.extend(late);
                     return requests;
                 }
-                let last_call = given_up.first().map(|(due, ..)| *due + self.patience);
+                let last_call = given_up.first().map(|(due, ..)| *due + self.time_limit);
                 if last_call.is_some_and(|due| due <= now) {
                     return BTreeSet::from([0]);
                 }
@@ -192,7 +192,7 @@ impl Connection {
     fn deliver(self: &Arc<Self>, bytes: usize, request: u64) -> Delivery {
         let slowest = Duration::from_secs(bytes as u64 / MIN_BYTES_PER_SECOND);
         let mut deliveries = self.deliveries.lock();
-        let due = (Instant::now() + self.patience + slowest, deliveries.next, request);
+        let due = (Instant::now() + self.time_limit + slowest, deliveries.next, request);
         deliveries.next += 1;
         deliveries.due.insert(due);
         Delivery { connection: Arc::clone(self), due }
@@ -317,7 +317,7 @@ impl<H: Held> Answer<H> {
         let is_awaited = self.number != 0 && delivery.is_some() && data.len() >= AWAITED_BYTES;
         let (gone, taken) = is_awaited.then(oneshot::channel).unzip();
         self.taken = taken.or(self.taken.take());
-        Bytes::from_owner(Kept { data, _held: (delivery, Arc::clone(held), gone) })
+        Bytes::from_owner(GuardedChunk { data, _held: (delivery, Arc::clone(held), gone) })
     }
 }
 

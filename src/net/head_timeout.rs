@@ -28,7 +28,7 @@ use super::{
 
 /// Progress of a client's present request head. Belongs to one connection.
 #[derive(Debug, Default)]
-pub(crate) struct Opening(Mutex<State>);
+pub(crate) struct HeadProgress(Mutex<State>);
 
 #[derive(Debug, Default, Clone, Copy)]
 struct State {
@@ -53,7 +53,7 @@ enum Stage {
     Frames,
 }
 
-impl Opening {
+impl HeadProgress {
     /// Records data that arrived while no request is in progress.
     fn read(&self, bytes: &[u8]) {
         let mut state = self.0.lock();
@@ -89,13 +89,13 @@ impl Opening {
         self.0.lock().is_tls
     }
 
-    /// Returns once a head has been incomplete for the time `patience`.
-    pub(crate) async fn overdue(&self, patience: Duration) {
+    /// Returns once a head has been incomplete for the time `time_limit`.
+    pub(crate) async fn overdue(&self, time_limit: Duration) {
         loop {
             let since = self.0.lock().since;
             let now = Instant::now();
             // No later head can be due before that.
-            let due = since.unwrap_or(now) + patience;
+            let due = since.unwrap_or(now) + time_limit;
             if due <= now {
                 return;
             }
@@ -209,18 +209,18 @@ mod tests {
     use super::*;
 
     /// Waits for the timeout. Fails if it does not come.
-    async fn runs_out(opening: &Opening) {
+    async fn runs_out(opening: &HeadProgress) {
         let overdue = opening.overdue(Duration::from_millis(20));
         time::timeout(Duration::from_secs(20), overdue).await.expect("its time is over");
     }
 
-    fn is_timed(opening: &Opening) -> bool {
+    fn is_timed(opening: &HeadProgress) -> bool {
         opening.0.lock().since.is_some()
     }
 
     #[tokio::test]
     async fn only_a_request_head_that_was_begun_is_timed() {
-        let opening = Opening::default();
+        let opening = HeadProgress::default();
         assert!(!is_timed(&opening), "nothing was begun");
         opening.read(b"GET / HT");
         runs_out(&opening).await;
@@ -237,7 +237,7 @@ mod tests {
 
     #[tokio::test]
     async fn an_http2_client_must_respond_to_the_server_once_in_time() {
-        let opening = Opening::default();
+        let opening = HeadProgress::default();
         opening.read(b"PRI * HTTP/2.0");
         opening.written();
         runs_out(&opening).await;

@@ -20,11 +20,11 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
     authority_fix::Received,
-    bind::Accepting,
+    bind::AsyncSockets,
     connection::{Answers, Connection},
     head_timeout::Noted,
     identity::Origin,
-    read_quota::Rationed,
+    read_quota::QuotaLimited,
     requests::{Arrivals, Requests},
     slots::{Slot, Slots},
     throttle::{LOG_INTERVAL, Throttle},
@@ -36,7 +36,7 @@ use crate::{config::Side, error::Fatal};
 
 pub use super::{
     bind::{Sockets, Unbound, bind, bind_when_named, try_bind},
-    connection::{Held, Service, Tally},
+    connection::{Held, RequestCount, Service},
 };
 
 /// Maximum number of client connections, if the limit on open files allows it.
@@ -88,10 +88,10 @@ const MAX_HTTP2_STREAMS: u32 = 16_384;
 const TCP_KEEP_ALIVE: Duration = Duration::from_secs(30);
 
 /// Time that a client has to receive its last answer when its connection makes room for another.
-const LAST_ANSWER_PATIENCE: Duration = Duration::from_secs(1);
+const LAST_ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Time for requests in progress on plain connections once the listener accepts only TLS.
-const PLAIN_PATIENCE: Duration = Duration::from_secs(5);
+const PLAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Pause after the system refused to accept a connection. The usual reason is a lack of file
 /// descriptors, which only time can solve.
@@ -100,7 +100,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// Maximum numbers of connections. When all are in use, the connection that has been idle for
 /// longest makes room for a new one. If none is idle, the new one waits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Places {
+pub struct ConnectionLimits {
     /// Connections of clients.
     pub clients: usize,
     /// Connections of peers. Separate from those of clients, so that no number of clients can cut a
@@ -108,7 +108,7 @@ pub struct Places {
     pub peers: usize,
 }
 
-impl Places {
+impl ConnectionLimits {
     /// Returns the numbers that this process can have within its limit on open files.
     pub fn allowed() -> Self {
         let files = rlimit::Resource::NOFILE.get_soft().unwrap_or(0);
@@ -189,7 +189,7 @@ pub fn serve_with(
     shutdown: CancellationToken,
     logger: Logger,
 ) -> Result<JoinHandle<()>, Fatal> {
-    let listener = Accepting::new(listener.into()).map_err(|error| {
+    let listener = AsyncSockets::new(listener.into()).map_err(|error| {
         Fatal::new(
             format!("cannot listen: {error}"),
             "raise the limit on open files, then start the node again",
@@ -242,7 +242,7 @@ struct Server<S> {
 }
 
 impl<S: Service> Server<S> {
-    async fn run(self, listener: Accepting) {
+    async fn run(self, listener: AsyncSockets) {
         self.shutdown.clone().run_until_cancelled(self.accept(&listener)).await;
         drop(listener);
         self.connections.close();
@@ -252,7 +252,7 @@ impl<S: Service> Server<S> {
         }
     }
 
-    async fn accept(&self, listener: &Accepting) {
+    async fn accept(&self, listener: &AsyncSockets) {
         let complaints = Throttle::new(LOG_INTERVAL);
         loop {
             match listener.accept().await {
@@ -277,8 +277,8 @@ impl<S: Service> Server<S> {
         let service = self.service.clone();
         let (shutdown, kill) = (self.shutdown.clone(), self.kill.clone());
         let (header, logger) = (self.timeouts.header, self.logger.clone());
-        let (patience, arrivals) = (self.timeouts.answer, requests.arrivals());
-        let connection = Connection::new(slot, patience, shutdown.clone(), arrivals);
+        let (time_limit, arrivals) = (self.timeouts.answer, requests.arrivals());
+        let connection = Connection::new(slot, time_limit, shutdown.clone(), arrivals);
         let (busy, acceptor) = (Arc::clone(&connection), self.acceptor.clone());
         giving_way(move || busy.is_shared(), async move {
             let ((socket, from), closing) = (from, &shutdown);
@@ -288,7 +288,7 @@ impl<S: Service> Server<S> {
             let (kept, next) = (Arc::clone(&connection), successor.clone());
             let service = Answers::new(kept, service, next, Origin(from), identity);
             let (socket, outgoing) = gathering(Noted::new(socket, Arc::clone(&connection)));
-            let incoming = Received::new(Rationed::new(socket.clone(), requests.ration()));
+            let incoming = Received::new(QuotaLimited::new(socket.clone(), requests.read_quota()));
             let socket = TokioIo::new(join(incoming, socket));
             let mut served = pin!(builder.serve_connection_with_upgrades(socket, service));
             let mut events = events(&connection, header, &shutdown, &kill);
@@ -313,7 +313,7 @@ impl<S: Service> Server<S> {
                         if after_http.is_none() {
                             return;
                         }
-                        requests.ration().lift();
+                        requests.read_quota().lift();
                     }
                     Some(event) = events.next() => match event {
                         Event::Closing if ended.is_none() => served.as_mut().graceful_shutdown(),
@@ -321,7 +321,7 @@ impl<S: Service> Server<S> {
                         Event::PushedOut => {
                             // The client may not have received its last answer yet.
                             let sent = poll_fn(|cx| outgoing.poll_send(cx));
-                            let _in_time = time::timeout(LAST_ANSWER_PATIENCE, sent).await;
+                            let _in_time = time::timeout(LAST_ANSWER_TIMEOUT, sent).await;
                             return;
                         }
                         // If possible, aborts only these requests, so that the others on the
@@ -389,7 +389,7 @@ fn until_only_tls<'a>(plain: watch::Receiver<bool>) -> [BoxFuture<'a, Event>; 2]
             std::future::pending::<()>().await;
         }
     };
-    let late = refused(plain.clone()).then(|()| time::sleep(PLAIN_PATIENCE));
+    let late = refused(plain.clone()).then(|()| time::sleep(PLAIN_TIMEOUT));
     [refused(plain).map(|()| Event::Closing).boxed(), late.map(|()| Event::Over).boxed()]
 }
 
@@ -437,7 +437,11 @@ mod tests {
             (256, 96, 32),
             (0, 32, 32),
         ] {
-            assert_eq!(Places::within(files), Places { clients, peers }, "{files}");
+            assert_eq!(
+                ConnectionLimits::within(files),
+                ConnectionLimits { clients, peers },
+                "{files}"
+            );
         }
     }
 }

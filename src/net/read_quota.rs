@@ -25,9 +25,9 @@ const TURN_BYTES: usize = 32 << 10;
 
 /// Bytes that may still be read in this turn. Clones share the count.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Ration(Arc<AtomicUsize>);
+pub(crate) struct ReadQuota(Arc<AtomicUsize>);
 
-impl Ration {
+impl ReadQuota {
     /// Starts a new turn with a full quota.
     pub(crate) fn renew(&self) {
         self.0.store(TURN_BYTES, Ordering::Relaxed);
@@ -47,24 +47,24 @@ impl Ration {
 
 /// Reader that stops when the quota is used up.
 #[derive(Debug)]
-pub(crate) struct Rationed<R> {
+pub(crate) struct QuotaLimited<R> {
     reader: R,
-    ration: Ration,
+    read_quota: ReadQuota,
 }
 
-impl<R> Rationed<R> {
-    pub(crate) fn new(reader: R, ration: Ration) -> Self {
-        Self { reader, ration }
+impl<R> QuotaLimited<R> {
+    pub(crate) fn new(reader: R, read_quota: ReadQuota) -> Self {
+        Self { reader, read_quota }
     }
 }
 
-impl<R: AsyncRead + Unpin> AsyncRead for Rationed<R> {
+impl<R: AsyncRead + Unpin> AsyncRead for QuotaLimited<R> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let left = self.ration.0.load(Ordering::Relaxed);
+        let left = self.read_quota.0.load(Ordering::Relaxed);
         if left == 0 {
             return Poll::Pending;
         }
@@ -72,7 +72,7 @@ impl<R: AsyncRead + Unpin> AsyncRead for Rationed<R> {
         ready!(Pin::new(&mut self.reader).poll_read(cx, buffer))?;
         let read = buffer.filled().len() - before;
         if left != usize::MAX {
-            self.ration.0.store(left.saturating_sub(read), Ordering::Relaxed);
+            self.read_quota.0.store(left.saturating_sub(read), Ordering::Relaxed);
         }
         Poll::Ready(Ok(()))
     }

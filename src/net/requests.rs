@@ -18,7 +18,7 @@ use hyper::rt::Executor;
 use parking_lot::Mutex;
 use tokio::task::unconstrained;
 
-use super::read_quota::Ration;
+use super::read_quota::ReadQuota;
 
 /// Executor that hyper gives new requests to. Clones share the queue.
 // A lock because hyper keeps its own clone. Nearly always, both sides run in the same task.
@@ -95,7 +95,7 @@ impl<R: Future<Output = ()> + Send + 'static> Executor<R> for Arrivals {
 pub(crate) struct Requests {
     arrivals: Arrivals,
     under_way: FuturesUnordered<Request>,
-    ration: Ration,
+    read_quota: ReadQuota,
 }
 
 impl Requests {
@@ -106,8 +106,8 @@ impl Requests {
 
     /// Returns the read quota of the connection, which is renewed each time after the requests were
     /// polled.
-    pub(crate) fn ration(&self) -> Ration {
-        self.ration.clone()
+    pub(crate) fn read_quota(&self) -> ReadQuota {
+        self.read_quota.clone()
     }
 
     /// Polls the requests, and then the connection with `serves`; repeats this while new requests
@@ -119,14 +119,14 @@ impl Requests {
     ) -> Poll<T> {
         loop {
             self.poll_under_way(cx);
-            self.ration.renew();
+            self.read_quota.renew();
             let served = serves(cx);
             if served.is_ready() {
                 self.end();
                 return served;
             }
             let mut arrived = self.arrivals.0.lock();
-            if arrived.requests.is_empty() && !self.ration.is_used_up() {
+            if arrived.requests.is_empty() && !self.read_quota.is_used_up() {
                 if !arrived.waker.as_ref().is_some_and(|waker| waker.will_wake(cx.waker())) {
                     arrived.waker = Some(cx.waker().clone());
                 }

@@ -29,11 +29,11 @@ const LEAVE_TIME: Duration = Duration::from_millis(100);
 /// Connection slots of one listener. Clones share them.
 #[derive(Debug, Clone)]
 pub(crate) struct Slots {
-    shared: Arc<Shared>,
+    shared: Arc<SlotTable>,
 }
 
 #[derive(Debug)]
-struct Shared {
+struct SlotTable {
     places: Arc<Semaphore>,
     grace: Duration,
     start: Instant,
@@ -46,7 +46,7 @@ struct Shared {
 /// time. Requests do not update this order; it is corrected when a connection has to close.
 #[derive(Debug, Default)]
 struct Connections {
-    by_turn: BTreeMap<Turn, Arc<Standing>>,
+    by_turn: BTreeMap<Turn, Arc<SlotState>>,
     last_id: u64,
 }
 
@@ -56,14 +56,14 @@ type Turn = (u64, u64);
 /// Slot of one connection, released when dropped.
 #[derive(Debug)]
 pub(crate) struct Slot {
-    shared: Arc<Shared>,
+    shared: Arc<SlotTable>,
     id: u64,
-    standing: Arc<Standing>,
+    slot_state: Arc<SlotState>,
     _place: OwnedSemaphorePermit,
 }
 
 #[derive(Debug, Default)]
-struct Standing {
+struct SlotState {
     requests: AtomicUsize,
     /// Time when the last request ended, or when the connection was accepted, in nanoseconds since
     /// the start.
@@ -80,7 +80,7 @@ impl Slots {
 
     fn with_grace(count: usize, grace: Duration) -> Self {
         Self {
-            shared: Arc::new(Shared {
+            shared: Arc::new(SlotTable {
                 places: Arc::new(Semaphore::new(count)),
                 grace,
                 start: Instant::now(),
@@ -96,28 +96,28 @@ impl Slots {
             if let Ok(place) = Arc::clone(&places).try_acquire_owned() {
                 return self.slot(place);
             }
-            let patience = self.shared.push_out();
-            if let Ok(place) = timeout(patience, places.acquire_owned()).await {
+            let time_limit = self.shared.push_out();
+            if let Ok(place) = timeout(time_limit, places.acquire_owned()).await {
                 return self.slot(place.expect("the semaphore is never closed"));
             }
         }
     }
 
     fn slot(&self, place: OwnedSemaphorePermit) -> Slot {
-        let standing = Arc::new(Standing::default());
-        standing.last_end.store(self.shared.now(), Ordering::Relaxed);
+        let slot_state = Arc::new(SlotState::default());
+        slot_state.last_end.store(self.shared.now(), Ordering::Relaxed);
         let id = {
             let mut connections = self.shared.connections.lock();
             connections.last_id += 1;
             connections.last_id
         };
-        let slot = Slot { shared: Arc::clone(&self.shared), id, standing, _place: place };
+        let slot = Slot { shared: Arc::clone(&self.shared), id, slot_state, _place: place };
         slot.queue();
         slot
     }
 }
 
-impl Shared {
+impl SlotTable {
     /// Returns the nanoseconds since the start. They suffice for centuries.
     fn now(&self) -> u64 {
         u64::try_from(self.start.elapsed().as_nanos()).unwrap_or(u64::MAX)
@@ -135,26 +135,26 @@ impl Shared {
             if due > now {
                 return Duration::from_nanos(due - now);
             }
-            let standing = first.remove();
-            let since = standing.idle_since().unwrap_or(now);
+            let slot_state = first.remove();
+            let since = slot_state.idle_since().unwrap_or(now);
             if since == turn {
-                standing.push.notify_one();
+                slot_state.push.notify_one();
                 return LEAVE_TIME;
             }
-            connections.insert((since, id), standing);
+            connections.insert((since, id), slot_state);
         }
         self.grace
     }
 }
 
 impl Connections {
-    fn insert(&mut self, turn: Turn, standing: Arc<Standing>) {
-        standing.turn.store(turn.0, Ordering::Relaxed);
-        self.by_turn.insert(turn, standing);
+    fn insert(&mut self, turn: Turn, slot_state: Arc<SlotState>) {
+        slot_state.turn.store(turn.0, Ordering::Relaxed);
+        self.by_turn.insert(turn, slot_state);
     }
 }
 
-impl Standing {
+impl SlotState {
     /// Returns the start of the idle time, or `None` while there is a request.
     fn idle_since(&self) -> Option<u64> {
         let is_idle = self.requests.load(Ordering::Acquire) == 0;
@@ -165,27 +165,27 @@ impl Standing {
 impl Slot {
     /// Records the start of a request.
     pub(crate) fn begin(&self) {
-        self.standing.requests.fetch_add(1, Ordering::Relaxed);
+        self.slot_state.requests.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Returns the number of requests in progress.
     pub(crate) fn requests(&self) -> usize {
-        self.standing.requests.load(Ordering::Relaxed)
+        self.slot_state.requests.load(Ordering::Relaxed)
     }
 
     /// Records the end of a request, after its answer was sent.
     pub(crate) fn end(&self) {
-        self.standing.last_end.store(self.shared.now(), Ordering::Relaxed);
-        self.standing.requests.fetch_sub(1, Ordering::Release);
+        self.slot_state.last_end.store(self.shared.now(), Ordering::Relaxed);
+        self.slot_state.requests.fetch_sub(1, Ordering::Release);
     }
 
     /// Returns once this connection has to close to make room. Ignores the signal if there was a
     /// request since, because its answer may still be on its way.
     pub(crate) async fn pushed_out(&self) {
         loop {
-            self.standing.push.notified().await;
-            let told_by = self.standing.turn.load(Ordering::Relaxed);
-            if self.standing.idle_since() == Some(told_by) {
+            self.slot_state.push.notified().await;
+            let told_by = self.slot_state.turn.load(Ordering::Relaxed);
+            if self.slot_state.idle_since() == Some(told_by) {
                 return;
             }
             self.queue();
@@ -194,15 +194,15 @@ impl Slot {
 
     /// Adds this connection to those that can be told to close.
     fn queue(&self) {
-        let turn = (self.standing.last_end.load(Ordering::Relaxed), self.id);
-        self.shared.connections.lock().insert(turn, Arc::clone(&self.standing));
+        let turn = (self.slot_state.last_end.load(Ordering::Relaxed), self.id);
+        self.shared.connections.lock().insert(turn, Arc::clone(&self.slot_state));
     }
 }
 
 impl Drop for Slot {
     fn drop(&mut self) {
         let mut connections = self.shared.connections.lock();
-        let turn = self.standing.turn.load(Ordering::Relaxed);
+        let turn = self.slot_state.turn.load(Ordering::Relaxed);
         connections.by_turn.remove(&(turn, self.id));
     }
 }

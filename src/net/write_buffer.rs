@@ -30,7 +30,7 @@ const FIRST_BYTES: usize = 16 << 10;
 
 /// Socket whose writes are buffered until they are [sent](Outgoing::poll_send).
 #[derive(Debug)]
-pub(crate) struct Gathered<S>(Arc<Mutex<Shared<S>>>);
+pub(crate) struct Gathered<S>(Arc<Mutex<BufferState<S>>>);
 
 impl<S> Clone for Gathered<S> {
     fn clone(&self) -> Self {
@@ -40,11 +40,11 @@ impl<S> Clone for Gathered<S> {
 
 /// Sender of the data that a [`Gathered`] socket has buffered.
 #[derive(Debug)]
-pub(crate) struct Outgoing<S>(Arc<Mutex<Shared<S>>>);
+pub(crate) struct Outgoing<S>(Arc<Mutex<BufferState<S>>>);
 
 // A lock because hyper owns the socket. Both sides run in the same task.
 #[derive(Debug)]
-struct Shared<S> {
+struct BufferState<S> {
     socket: S,
     /// Buffered data. Usually empty and without allocated memory.
     unsent: BytesMut,
@@ -55,7 +55,7 @@ struct Shared<S> {
 /// Returns a socket that buffers its writes, and the sender of the buffered data.
 pub(crate) fn gathering<S>(socket: S) -> (Gathered<S>, Outgoing<S>) {
     let shared =
-        Arc::new(Mutex::new(Shared { socket, unsent: BytesMut::new(), is_blocked: false }));
+        Arc::new(Mutex::new(BufferState { socket, unsent: BytesMut::new(), is_blocked: false }));
     (Gathered(Arc::clone(&shared)), Outgoing(shared))
 }
 
@@ -89,7 +89,7 @@ impl<S: AsyncWrite + Unpin> Outgoing<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> Shared<S> {
+impl<S: AsyncWrite + Unpin> BufferState<S> {
     /// Sends the buffered data. Ready when everything is sent.
     fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while !self.unsent.is_empty() {

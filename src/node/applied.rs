@@ -60,21 +60,21 @@ impl Applied {
             let place = (index, state.next_ticket);
             state.next_ticket += 1;
             state.waiting.insert(place, waiter);
-            Place { applied: self, place }
+            WaiterGuard { applied: self, place }
         };
-        // The sender is dropped unused only together with its `Place`.
+        // The sender is dropped unused only together with its `WaiterGuard`.
         let _raised = applied.await;
         drop(place);
     }
 }
 
 /// Guard that removes a waiter when dropped, if it is still registered.
-struct Place<'a> {
+struct WaiterGuard<'a> {
     applied: &'a Applied,
     place: (u64, u64),
 }
 
-impl Drop for Place<'_> {
+impl Drop for WaiterGuard<'_> {
     fn drop(&mut self) {
         self.applied.state.lock().waiting.remove(&self.place);
     }

@@ -42,11 +42,11 @@ use crate::{
 /// that are no longer needed.
 const LOOK_AFTER_BYTES: usize = 4 << 20;
 
-/// Bytes of records that are [settled](StateMachine::settle) in one step while there is nothing to
+/// Bytes of records that are [relocated](StateMachine::relocate) in one step while there is nothing to
 /// apply, and the pause before each step. Together a rate limit of 50 MiB a second, which leaves
 /// disk bandwidth to others.
-const SETTLED_AT_ONCE: usize = 256 << 10;
-const SETTLE_PAUSE: Duration = Duration::from_millis(5);
+const RELOCATED_AT_ONCE: usize = 256 << 10;
+const RELOCATION_PAUSE: Duration = Duration::from_millis(5);
 
 /// Tasks for the apply thread, carried out in order.
 #[derive(Debug)]
@@ -93,7 +93,7 @@ pub(super) struct ApplyThread {
     pub watch_feed: WatchFeed,
     pub alarms: watch::Sender<Arc<Alarms>>,
     /// Whether all compacted data can be deleted from the disk.
-    pub settled: watch::Sender<bool>,
+    pub relocated: watch::Sender<bool>,
     pub marks: Marks,
 }
 
@@ -110,7 +110,7 @@ impl ApplyThread {
                         next = self.gather(&mut entries);
                         self.apply(&entries)?;
                         self.look_back(&entries, &mut unseen)?;
-                        self.machine.settle_for_written()?;
+                        self.machine.relocate_for_written()?;
                     }
                     ApplyTask::TakeSnapshot(made) => self.take_snapshot(made),
                     ApplyTask::DropSnapshot => self.drop_snapshot(),
@@ -123,25 +123,26 @@ impl ApplyThread {
         self.machine.flush()
     }
 
-    /// Returns the next task, or `None` if there will be none. Settles records while it waits.
+    /// Returns the next task, or `None` if there will be none. Relocates records while it waits.
     fn next_task(&mut self) -> Result<Option<ApplyTask>, Fatal> {
         loop {
-            if self.tell_whether_settled() {
+            if self.report_relocation() {
                 return Ok(self.tasks.recv().ok());
             }
-            match self.tasks.recv_timeout(SETTLE_PAUSE) {
+            match self.tasks.recv_timeout(RELOCATION_PAUSE) {
                 Ok(task) => return Ok(Some(task)),
                 Err(RecvTimeoutError::Disconnected) => return Ok(None),
-                Err(RecvTimeoutError::Timeout) => drop(self.machine.settle(SETTLED_AT_ONCE)?),
+                Err(RecvTimeoutError::Timeout) => drop(self.machine.relocate(RELOCATED_AT_ONCE)?),
             }
         }
     }
 
-    /// Returns whether all records are settled, and publishes it to the watchers of `settled`.
-    fn tell_whether_settled(&self) -> bool {
-        let is_settled = self.machine.is_settled();
-        self.settled.send_if_modified(|known| std::mem::replace(known, is_settled) != is_settled);
-        is_settled
+    /// Returns whether all records are relocated, and publishes it to the watchers of `relocated`.
+    fn report_relocation(&self) -> bool {
+        let is_relocated = self.machine.is_relocated();
+        self.relocated
+            .send_if_modified(|known| std::mem::replace(known, is_relocated) != is_relocated);
+        is_relocated
     }
 
     /// Reports the durable index to the replica once enough was applied since the last report.
@@ -191,7 +192,7 @@ impl ApplyThread {
         }
         // Before any answer that follows from the batch.
         self.parts.tokens.apply(std::mem::take(&mut batch.tokens));
-        self.tell_whether_settled();
+        self.report_relocation();
         self.leases.applied(batch.position.index, &batch.changes.leases);
         // Before anyone learns that the batch is applied.
         let revisions = std::mem::take(&mut batch.changes.revisions);

@@ -18,12 +18,12 @@ const GRACE: Duration = Duration::from_millis(500);
 
 /// State of the shutdown of streams.
 #[derive(Debug, Default)]
-pub(super) struct Closing {
+pub(super) struct StreamShutdown {
     begun: CancellationToken,
     at: OnceLock<Instant>,
 }
 
-impl Closing {
+impl StreamShutdown {
     /// Returns the token that ends streams.
     pub fn token(&self) -> CancellationToken {
         self.begun.clone()

@@ -21,12 +21,12 @@ use crate::{
 
 /// The alarms as applied on this member. Clones share them.
 #[derive(Debug, Clone)]
-pub(super) struct Soundness {
+pub(super) struct CorruptionMark {
     own: u64,
     alarms: watch::Receiver<Arc<Alarms>>,
 }
 
-impl Soundness {
+impl CorruptionMark {
     /// Creates the alarm state of the member `own`. The sender is for the apply thread, which
     /// publishes alarms before anyone learns that they are applied.
     pub fn new(own: u64, alarms: Arc<Alarms>) -> (watch::Sender<Arc<Alarms>>, Self) {
@@ -41,10 +41,10 @@ impl Soundness {
 
     /// Returns whether the CORRUPT alarm names this member.
     pub fn is_marked_corrupt(&self) -> bool {
-        self.accuses(&self.alarms.borrow())
+        self.marks_corrupt(&self.alarms.borrow())
     }
 
-    fn accuses(&self, alarms: &Alarms) -> bool {
+    fn marks_corrupt(&self, alarms: &Alarms) -> bool {
         machine::is_marked_corrupt(alarms, self.own) && !mutant!(ServeDespiteCorruption)
     }
 
@@ -53,35 +53,35 @@ impl Soundness {
         if self.is_marked_corrupt() { Err(Rejected::Corrupt(self.own)) } else { Ok(()) }
     }
 
-    /// Waits until [`is_marked_corrupt`](Self::is_marked_corrupt) returns `accused`. Returns
+    /// Waits until [`is_marked_corrupt`](Self::is_marked_corrupt) returns `expected`. Returns
     /// `false` if the node stops first.
-    pub async fn until(&self, accused: bool) -> bool {
+    pub async fn until(&self, expected: bool) -> bool {
         let mut alarms = self.alarms.clone();
-        alarms.wait_for(|alarms| self.accuses(alarms) == accused).await.is_ok()
+        alarms.wait_for(|alarms| self.marks_corrupt(alarms) == expected).await.is_ok()
     }
 }
 
 impl Handle {
     /// Returns the raised alarms as applied on this member; none while forming.
     pub fn alarms(&self) -> Arc<Alarms> {
-        self.ask(|soundness| Arc::clone(&soundness.alarms.borrow())).unwrap_or_default()
+        self.ask(|corruption_mark| Arc::clone(&corruption_mark.alarms.borrow())).unwrap_or_default()
     }
 
     /// Returns whether the CORRUPT alarm names this member, so that it serves nothing.
     pub fn is_marked_corrupt(&self) -> bool {
-        self.ask(Soundness::is_marked_corrupt).unwrap_or_default()
+        self.ask(CorruptionMark::is_marked_corrupt).unwrap_or_default()
     }
 
-    /// Waits until [`is_marked_corrupt`](Self::is_marked_corrupt) returns `accused`. Returns
+    /// Waits until [`is_marked_corrupt`](Self::is_marked_corrupt) returns `expected`. Returns
     /// `false` if the node stops first.
-    pub async fn until_accused(&self, accused: bool) -> bool {
+    pub async fn until_marked_corrupt(&self, expected: bool) -> bool {
         let mut phase = self.shared.phase.subscribe();
-        let settled = |phase: &Phase| !matches!(phase, Phase::Forming(_));
-        let soundness = match phase.wait_for(settled).await.as_deref() {
-            Ok(Phase::Running(running)) => running.soundness.clone(),
+        let has_formed = |phase: &Phase| !matches!(phase, Phase::Forming(_));
+        let corruption_mark = match phase.wait_for(has_formed).await.as_deref() {
+            Ok(Phase::Running(running)) => running.corruption_mark.clone(),
             _ => return false,
         };
-        soundness.until(accused).await
+        corruption_mark.until(expected).await
     }
 
     /// Returns this member's own view even if the CORRUPT alarm names it. For finding out what is
@@ -101,14 +101,14 @@ impl Handle {
     /// # Errors
     /// When the CORRUPT alarm names this member.
     pub fn check_sound(&self) -> Result<(), Rejected> {
-        self.ask(Soundness::check).unwrap_or(Ok(()))
+        self.ask(CorruptionMark::check).unwrap_or(Ok(()))
     }
 
     /// Applies `question` to the alarm state. Returns `None` if the node belongs to no cluster yet
     /// or is stopping.
-    fn ask<T>(&self, question: impl FnOnce(&Soundness) -> T) -> Option<T> {
+    fn ask<T>(&self, question: impl FnOnce(&CorruptionMark) -> T) -> Option<T> {
         match &*self.shared.phase.borrow() {
-            Phase::Running(running) => Some(question(&running.soundness)),
+            Phase::Running(running) => Some(question(&running.corruption_mark)),
             _ => None,
         }
     }

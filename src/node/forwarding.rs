@@ -123,7 +123,7 @@ impl Handle {
                     biased;
                     // If the command is applied here, the leader's answer is not needed, unless
                     // this member must not serve from its state.
-                    answer = waiting.answer() => match running.soundness.check() {
+                    answer = waiting.answer() => match running.corruption_mark.check() {
                         Ok(()) => return Ok(answer),
                         Err(_) => forwarded.await,
                     },
@@ -203,10 +203,10 @@ impl Handle {
         let request = ForwardRequest { request: Some(request), timeout_ms };
         // Wait longer than the leader: it keeps to the deadline itself, and its answer says more
         // than a connection that is cut at the same moment.
-        let patience = timeout + Duration::from_secs(1);
+        let time_limit = timeout + Duration::from_secs(1);
         let client = &self.shared.client;
         let identity = &running.identity;
-        client.forward(&url, identity, leader, request, patience).await
+        client.forward(&url, identity, leader, request, time_limit).await
     }
 }
 

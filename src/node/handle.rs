@@ -15,8 +15,8 @@ use tokio::{
 };
 
 use super::{
-    applied::Applied, closing::Closing, corruption::Soundness, forwarding::Start,
-    lease::pump::Asking, tokens::Tokens, waiters::Waiters, watch::control::Watching,
+    applied::Applied, closing::StreamShutdown, corruption::CorruptionMark, forwarding::Start,
+    lease::pump::KeeperQuery, tokens::Tokens, waiters::Waiters, watch::control::WatchStreams,
 };
 use crate::{
     check::Report,
@@ -35,17 +35,17 @@ use crate::{
 /// Handle through which APIs use the node. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Handle {
-    pub(super) shared: Arc<Shared>,
+    pub(super) shared: Arc<NodeState>,
 }
 
 #[derive(Debug)]
-pub(super) struct Shared {
+pub(super) struct NodeState {
     pub id: u64,
     pub request_timeout: Duration,
     pub election_timeout: Duration,
     pub started: StdInstant,
     pub phase: watch::Sender<Phase>,
-    pub closing: Closing,
+    pub closing: StreamShutdown,
     /// Time at which this member last lost its leader, or started.
     pub leader_lost: watch::Sender<Instant>,
     /// Receives fatal errors; the first one stops the node.
@@ -76,7 +76,7 @@ pub(super) struct Running {
     /// Tokens of the users that have logged in.
     pub tokens: Tokens,
     /// Sends questions to the lease keeper.
-    pub leases: mpsc::Sender<Asking>,
+    pub leases: mpsc::Sender<KeeperQuery>,
     pub role: watch::Receiver<Role>,
     pub status: watch::Receiver<Arc<replica::Status>>,
     // A lock because an installed snapshot replaces the database under the readers. Held only to
@@ -85,9 +85,9 @@ pub(super) struct Running {
     /// Applied index, as visible in the view.
     pub applied: Arc<Applied>,
     /// Whether all compacted data can be deleted from the disk.
-    pub settled: watch::Receiver<bool>,
-    pub watching: Watching,
-    pub soundness: Soundness,
+    pub relocated: watch::Receiver<bool>,
+    pub watching: WatchStreams,
+    pub corruption_mark: CorruptionMark,
     /// Sends the members' state hashes to the consistency check.
     pub reports: mpsc::Sender<Report>,
 }
@@ -247,13 +247,13 @@ impl Handle {
     /// # Errors
     /// The reason why this member is not ready, as text for people.
     pub async fn is_ready(&self) -> Result<(), String> {
-        let patience = (2 * self.shared.election_timeout).min(self.shared.request_timeout);
+        let time_limit = (2 * self.shared.election_timeout).min(self.shared.request_timeout);
         let phase = self.shared.phase.borrow().clone();
         match phase {
             Phase::Running(running) if !running.votes(self.shared.id) => {
                 Err("this member is a learner: it is ready when it has become a voter".to_owned())
             }
-            Phase::Running(_) => match self.read_until(Instant::now() + patience).await {
+            Phase::Running(_) => match self.read_until(Instant::now() + time_limit).await {
                 Ok(_) => Ok(()),
                 Err(Rejected::NotApplied(why)) => Err(why),
                 Err(rejected) => Err(rejected.to_string()),
@@ -346,8 +346,8 @@ impl Handle {
         let running = self.joined()?;
         // Large records must first move out of the compacted data. The wait also ends if the thread
         // that moves them ends.
-        let mut settled = running.settled.clone();
-        drop(runtime::Handle::current().block_on(settled.wait_for(|settled| *settled)));
+        let mut relocated = running.relocated.clone();
+        drop(runtime::Handle::current().block_on(relocated.wait_for(|relocated| *relocated)));
         let engine = running.view.read().state.clone();
         if self.report(engine.flush()).is_some() {
             engine.compact();
@@ -381,7 +381,7 @@ impl Handle {
         self.check_sound()?;
         let running = self.caught_up(deadline).await?;
         // Check again: this member may have learned of the alarm only while it caught up.
-        running.soundness.check()?;
+        running.corruption_mark.check()?;
         Ok(running.view.read().view.clone())
     }
 

@@ -79,22 +79,22 @@ use crate::{
 };
 
 pub use handle::{Handle, PeerStatus, Status};
-pub use role::Standing;
+pub use role::Leadership;
 pub use start::restored::found_restored;
 pub use watch::control::{WatchControl, WatchNotices};
 
-use closing::Closing;
+use closing::StreamShutdown;
 use data_dir::DataDir;
-use handle::{Phase, Shared};
+use handle::{NodeState, Phase};
 use service::Service;
 use start::founder::Founder;
 use tokens::Tokens;
 
 /// Maximum time that a shutdown waits for the leadership transfer.
-const HAND_OVER_PATIENCE: Duration = Duration::from_millis(1500);
+const HAND_OVER_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Maximum time that a shutdown waits for the threads to finish their writes.
-const THREADS_PATIENCE: Duration = Duration::from_millis(1500);
+const THREADS_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// A running node. Dropping it does not stop it; [`Node::shutdown`] does.
 pub struct Node {
@@ -165,26 +165,26 @@ impl Node {
         let (fatal_sender, fatal) = mpsc::unbounded_channel();
         let (removed_sender, removed) = observed::channel(false);
         let forming = Phase::Forming("this node is starting".to_owned());
-        let connect_patience = config.election_timeout.max(Duration::from_millis(500));
+        let connect_timeout = config.election_timeout.max(Duration::from_millis(500));
         let handle = Handle {
-            shared: Arc::new(Shared {
+            shared: Arc::new(NodeState {
                 id: config.id,
                 request_timeout: config.request_timeout,
                 election_timeout: config.election_timeout,
                 started: Instant::now(),
                 phase: observed::Sender::new(forming),
-                closing: Closing::default(),
+                closing: StreamShutdown::default(),
                 leader_lost: observed::Sender::new(tokio::time::Instant::now()),
                 fatal: fatal_sender,
                 scratch_dir: data_dir.snap(),
-                client: PeerClient::with_tls(connect_patience, tls.clone())?,
+                client: PeerClient::with_tls(connect_timeout, tls.clone())?,
             }),
         };
         let founder = Founder::new(&config, raft.clone(), incarnation, &recovered)?;
         let parts = Arc::new(Parts {
             handle: handle.clone(),
             clients: clients.clone(),
-            client: PeerClient::with_tls(connect_patience, tls)?,
+            client: PeerClient::with_tls(connect_timeout, tls)?,
             data_dir,
             tokens: Tokens::new(config.users.token_ttl),
             raft,
@@ -240,7 +240,7 @@ impl Node {
             // Waiting only until this member no longer leads would be too short: clients that turn
             // to another member would find it without a leader.
             let moved = role.wait_for(|role| role.leader_id != own && role.leader_id != 0);
-            let _gave_up = tokio::time::timeout(HAND_OVER_PATIENCE, moved).await;
+            let _gave_up = tokio::time::timeout(HAND_OVER_TIMEOUT, moved).await;
         }
     }
 
@@ -254,7 +254,7 @@ impl Node {
         let joined = tokio::task::spawn_blocking(move || {
             threads.into_iter().for_each(|thread| drop(thread.join()));
         });
-        if tokio::time::timeout(THREADS_PATIENCE, joined).await.is_err() {
+        if tokio::time::timeout(THREADS_TIMEOUT, joined).await.is_err() {
             slog::warn!(self.parts.logger, "stopping although a disk write is still under way");
         }
     }
@@ -267,7 +267,7 @@ impl Parts {
         let (urls, stored) = match recovered.identity {
             Some(identity) => {
                 let stored = self.open_state(&identity, &recovered)?;
-                self.roll_call(identity, &recovered, &stored).await?;
+                self.check_rollback(identity, &recovered, &stored).await?;
                 let url = self.own_url(&identity, &stored).await;
                 (self.own_urls(url, &stored.members()), Some((identity, stored)))
             }
@@ -339,7 +339,7 @@ impl Parts {
             logger: self.logger.clone(),
         };
         let router = server::router(service, self.client.clone(), options);
-        let places = listener::Places::allowed().peers;
+        let places = listener::ConnectionLimits::allowed().peers;
         let timeouts = listener::Timeouts::default();
         let (cancel, logger) = (self.cancel.clone(), self.logger.clone());
         let acceptor = self.acceptor.clone();

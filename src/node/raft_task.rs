@@ -74,7 +74,7 @@ impl RaftTask {
         let mut announce_at: Option<Instant> = None;
         let mut effects = Vec::new();
         // The directory has had this value since before the task was started.
-        let mut told = self.replica.promises();
+        let mut told = self.replica.durable_state();
         self.replica.expect_election();
         loop {
             let event = tokio::select! {
@@ -106,10 +106,10 @@ impl RaftTask {
             announce_at = is_to_announce
                 .then(|| announce_at.filter(|at| *at > now).unwrap_or(now + ANNOUNCE_AFTER));
             let next = announce_at.map_or(next_tick, |at| next_tick.min(at));
-            let (own, others) = self.replica.promises();
+            let (own, others) = self.replica.durable_state();
             if own != told.0 || !Arc::ptr_eq(&others, &told.1) {
                 told = (own, others);
-                self.directory.witness(own, Arc::clone(&told.1));
+                self.directory.set_durable_states(own, Arc::clone(&told.1));
             }
             let sends = effects.iter().any(|effect| matches!(effect, Effect::Send(_)));
             for effect in effects.drain(..) {
@@ -195,7 +195,7 @@ impl SnapshotSender {
         self.runtime.spawn(async move {
             let outcome = tokio::select! {
                 outcome = snapshot::send(&client, transfer) => outcome,
-                true = handle.until_accused(true) => {
+                true = handle.until_marked_corrupt(true) => {
                     let why = "the CORRUPT alarm names this member";
                     Err(SendError::Failed(why.to_owned()))
                 }

@@ -9,7 +9,7 @@ use crate::machine;
 
 /// Role of a node, and the leader that it knows.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Standing {
+pub struct Leadership {
     /// The cluster's id, 0 while forming.
     pub cluster_id: u64,
     /// This member's id.
@@ -26,14 +26,14 @@ pub struct Standing {
 
 impl Handle {
     /// Returns the present role of this node.
-    pub fn standing(&self) -> Standing {
+    pub fn leadership(&self) -> Leadership {
         let member_id = self.shared.id;
         match &*self.shared.phase.borrow() {
             Phase::Running(running) => {
                 let role = *running.role.borrow();
                 let members = running.directory.applied();
                 let learner = machine::member(&members, member_id).is_some_and(|own| own.learner);
-                Standing {
+                Leadership {
                     cluster_id: running.identity.cluster_id,
                     member_id,
                     term: role.term,
@@ -42,10 +42,10 @@ impl Handle {
                     stopping: self.shared.closing.has_begun(),
                 }
             }
-            phase => Standing {
+            phase => Leadership {
                 member_id,
                 stopping: matches!(phase, Phase::Stopping) || self.shared.closing.has_begun(),
-                ..Standing::default()
+                ..Leadership::default()
             },
         }
     }
@@ -98,8 +98,8 @@ impl Handle {
             Phase::Running(_) => *self.shared.leader_lost.borrow(),
             Phase::Forming(_) | Phase::Stopping => return false,
         };
-        let patience = lost + self.election_timeout();
-        timeout_at(patience, self.until_led(true)).await.unwrap_or(false)
+        let time_limit = lost + self.election_timeout();
+        timeout_at(time_limit, self.until_led(true)).await.unwrap_or(false)
     }
 
     /// Records the present time as the moment when this node lost its leader.
@@ -107,14 +107,14 @@ impl Handle {
         self.shared.leader_lost.send_replace(Instant::now());
     }
 
-    /// Waits until this node has known no leader for the time `patience`. Returns `false` if the
+    /// Waits until this node has known no leader for the time `time_limit`. Returns `false` if the
     /// node stops first.
-    pub async fn without_leader_for(&self, patience: Duration) -> bool {
+    pub async fn without_leader_for(&self, time_limit: Duration) -> bool {
         loop {
             if !self.until_led(false).await {
                 return false;
             }
-            match timeout(patience, self.until_led(true)).await {
+            match timeout(time_limit, self.until_led(true)).await {
                 Ok(true) => {}
                 Ok(false) => return false,
                 Err(_) => return true,

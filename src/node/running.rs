@@ -13,17 +13,17 @@ use super::{
     applied::Applied,
     apply_thread::{ApplyTask, ApplyThread, Newest},
     check::{
-        task::Checking,
+        task::CheckInputs,
         thread::{CheckThread, Wiring},
     },
-    corruption::Soundness,
+    corruption::CorruptionMark,
     handle::{Databases, Phase, Running},
-    lease::{feed::LeaseFeed, pump::Asking},
+    lease::{feed::LeaseFeed, pump::KeeperQuery},
     log_thread::LogThread,
     raft_task::{RaftTask, SnapshotSender},
     snapshot_thread::SnapshotThread,
     waiters::Waiters,
-    watch::{control::Watching, feed::WatchFeed},
+    watch::{control::WatchStreams, feed::WatchFeed},
 };
 use crate::{
     config::HEARTBEAT_TICKS,
@@ -78,8 +78,9 @@ impl Parts {
         let ((persist, persist_tasks), (apply, apply_tasks)) = (mpsc::channel(), mpsc::channel());
         let log_thread = self.log_thread(&recovered, persist_tasks, &inbox)?;
         let replica = self.replica(&recovered, &machine, nonce)?;
-        let (alarms, soundness) = Soundness::new(self.config.id, machine.alarms());
-        let (watch_feed, watching) = self.watching(&machine, &databases, soundness.clone())?;
+        let (alarms, corruption_mark) = CorruptionMark::new(self.config.id, machine.alarms());
+        let (watch_feed, watching) =
+            self.watching(&machine, &databases, corruption_mark.clone())?;
         let (waiters, check) = (Waiters::new(self.config.id, nonce), self.check_wiring());
         let apply_thread = ApplyThread {
             machine,
@@ -94,7 +95,7 @@ impl Parts {
             leases: leases.clone(),
             watch_feed,
             alarms,
-            settled: watch::Sender::new(true),
+            relocated: watch::Sender::new(true),
             marks: check.marks,
         };
         let (wanted, snapshot_thread) = self.snapshot_thread(&databases, &apply);
@@ -125,9 +126,9 @@ impl Parts {
             status: raft_task.status.subscribe(),
             view: databases,
             applied,
-            settled: apply_thread.settled.subscribe(),
+            relocated: apply_thread.relocated.subscribe(),
             watching,
-            soundness,
+            corruption_mark,
             reports: check.reports,
         };
         let threads = (log_thread, apply_thread, snapshot_thread, raft_task, check.thread);
@@ -140,8 +141,8 @@ impl Parts {
         threads: Threads,
         running: Running,
         leases: LeaseFeed,
-        lease_questions: tokio::sync::mpsc::Receiver<Asking>,
-        checking: Checking,
+        lease_questions: tokio::sync::mpsc::Receiver<KeeperQuery>,
+        checking: CheckInputs,
     ) -> Result<(), Fatal> {
         self.spawn_all(threads)?;
         let running = Arc::new(running);
@@ -227,8 +228,8 @@ impl Parts {
         &self,
         machine: &StateMachine<RocksEngine>,
         databases: &Arc<RwLock<Databases>>,
-        soundness: Soundness,
-    ) -> Result<(WatchFeed, Watching), Fatal> {
+        corruption_mark: CorruptionMark,
+    ) -> Result<(WatchFeed, WatchStreams), Fatal> {
         let feed = WatchFeed::new(machine.revision(), machine.view().compacted()?);
         let databases = Arc::clone(databases);
         let view: Arc<dyn Fn() -> View<RocksEngine> + Send + Sync> =
@@ -238,7 +239,7 @@ impl Parts {
         let options = WatchOptions { progress_ticks, ..WatchOptions::default() };
         let (metrics, cancel) = (self.metrics.clone(), self.handle.shared.closing.token());
         let (watching, pump) =
-            Watching::new(options, feed.clone(), view, soundness, metrics, cancel);
+            WatchStreams::new(options, feed.clone(), view, corruption_mark, metrics, cancel);
         // On the runtime for clients: notifying thousands of watchers takes a while, and no
         // heartbeat may wait for it.
         self.spawn_task(&self.clients, pump.run());
@@ -340,6 +341,7 @@ fn directory(
     if let Some(url) = own_url {
         directory.set_own_url(url.clone());
     }
-    directory.witness(recovered.promises(), Arc::new(recovered.witnessed.clone()));
+    directory
+        .set_durable_states(recovered.durable_state(), Arc::new(recovered.peer_states.clone()));
     directory
 }

@@ -24,10 +24,10 @@ pub type TokenHash = [u8; 32];
 
 /// Tokens that this member knows. Clones share them.
 #[derive(Debug, Clone)]
-pub struct Tokens(Arc<Shared>);
+pub struct Tokens(Arc<TokenTable>);
 
 #[derive(Debug)]
-struct Shared {
+struct TokenTable {
     ttl: Duration,
     // A lock because the apply thread adds tokens and requests look them up. Held for one lookup,
     // seldom for a removal of expired tokens.
@@ -51,7 +51,7 @@ impl Tokens {
     /// Creates an empty table. A token expires when it was not used for `ttl`.
     pub fn new(ttl: Duration) -> Self {
         let table = Mutex::new(Table { tokens: HashMap::new(), purge_at: MIN_PURGE });
-        Self(Arc::new(Shared { ttl, table }))
+        Self(Arc::new(TokenTable { ttl, table }))
     }
 
     /// Applies the consequences of log entries.

@@ -23,7 +23,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 const UNLINK_BYTES: usize = 128 << 20;
 
 /// Time that a start may wait for peers to report this member's own URL.
-const OWN_URL_PATIENCE: Duration = Duration::from_millis(700);
+const OWN_URL_TIMEOUT: Duration = Duration::from_millis(700);
 
 impl Parts {
     /// Starts the background tasks of a running member.
@@ -102,14 +102,14 @@ impl Parts {
     /// Asks all known peers for their members while no leader is known. A member that lags behind
     /// may lack the URL of the present leader, and others may lack its own.
     async fn ask_while_leaderless(&self, running: &Running) {
-        let patience = 2 * self.config.election_timeout;
+        let time_limit = 2 * self.config.election_timeout;
         let mut role = running.role.clone();
         loop {
             if role.wait_for(|role| role.leader_id == 0).await.is_err() {
                 return;
             }
             let found = role.wait_for(|role| role.leader_id != 0);
-            if tokio::time::timeout(patience, found).await.is_ok() {
+            if tokio::time::timeout(time_limit, found).await.is_ok() {
                 continue;
             }
             let known = running.directory.peers();
@@ -127,7 +127,7 @@ impl Parts {
         if members.removed_ids.contains(&self.config.id) {
             (self.removed)();
         }
-        running.directory.vouch(members.clone());
+        running.directory.learn_from_peer(members.clone());
     }
 
     async fn ask_all(&self, peers: impl Iterator<Item = (u64, String)>) -> Vec<FoundingHello> {
@@ -151,7 +151,7 @@ impl Parts {
         let stored = machine::member(&members, id).map(|member| member.peer_url.clone());
         let stored = stored.unwrap_or_else(|| self.config.peer_url().to_owned());
         let peers = members.members.iter().map(|m| (m.id, m.peer_url.clone()));
-        let asked = tokio::time::timeout(OWN_URL_PATIENCE, self.ask_all(peers));
+        let asked = tokio::time::timeout(OWN_URL_TIMEOUT, self.ask_all(peers));
         let newest = asked
             .await
             .unwrap_or_default()

@@ -24,7 +24,7 @@ use crate::{
 
 /// Time that the raft task has to report the outcome of a request that timed out. It answers within
 /// a moment unless the process is stalled.
-const VERDICT_PATIENCE: Duration = Duration::from_secs(1);
+const VERDICT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Number of independently locked tables, to reduce lock contention.
 const SHARDS: usize = 16;
@@ -34,11 +34,11 @@ type Shard = HashMap<RequestId, oneshot::Sender<Answer>>;
 /// Table of the requests in flight in this process. Clones share it.
 #[derive(Debug, Clone)]
 pub(super) struct Waiters {
-    shared: Arc<Shared>,
+    shared: Arc<WaiterTable>,
 }
 
 #[derive(Debug)]
-struct Shared {
+struct WaiterTable {
     member: u64,
     nonce: u64,
     sequence: AtomicU64,
@@ -51,7 +51,9 @@ impl Waiters {
     /// Creates a table. Its request ids contain this member and a nonce for this start.
     pub fn new(member: u64, nonce: u64) -> Self {
         let shards = std::array::from_fn(|_| Mutex::default());
-        Self { shared: Arc::new(Shared { member, nonce, sequence: AtomicU64::new(1), shards }) }
+        Self {
+            shared: Arc::new(WaiterTable { member, nonce, sequence: AtomicU64::new(1), shards }),
+        }
     }
 
     /// Completes a request with the replica's answer, if anyone still waits for it. Ignores an
@@ -73,7 +75,7 @@ impl Waiters {
 
     /// Registers a request that this member forwards, under a new id. It is answered when this
     /// member applies the command.
-    pub fn passed_on(&self) -> Waiting<'_> {
+    pub fn passed_on(&self) -> WaiterGuard<'_> {
         self.enter(self.next_id(), None)
     }
 
@@ -109,21 +111,21 @@ impl Waiters {
             Ok(answer) => return answer,
             Err(_) => inbox.internal(Event::Cancel(id)),
         }
-        let verdict = timeout(VERDICT_PATIENCE, waiting.answer()).await;
+        let verdict = timeout(VERDICT_TIMEOUT, waiting.answer()).await;
         verdict.unwrap_or_else(|_| unanswered())
     }
 
     /// Returns a unique request id.
     pub fn next_id(&self) -> RequestId {
-        let Shared { member, nonce, sequence, .. } = &*self.shared;
+        let WaiterTable { member, nonce, sequence, .. } = &*self.shared;
         let sequence = sequence.fetch_add(1, Ordering::Relaxed);
         RequestId { member: *member, nonce: *nonce, sequence }
     }
 
-    fn enter<'a>(&'a self, id: RequestId, asked: Option<&'a Inbox>) -> Waiting<'a> {
+    fn enter<'a>(&'a self, id: RequestId, asked: Option<&'a Inbox>) -> WaiterGuard<'a> {
         let (sender, receiver) = oneshot::channel();
         self.shard(&id).lock().insert(id, sender);
-        Waiting { waiters: self, id, receiver, asked }
+        WaiterGuard { waiters: self, id, receiver, asked }
     }
 
     fn shard(&self, id: &RequestId) -> &Mutex<Shard> {
@@ -132,7 +134,7 @@ impl Waiters {
 }
 
 /// Request that waits for its answer. Dropping it removes it from the table.
-pub(super) struct Waiting<'a> {
+pub(super) struct WaiterGuard<'a> {
     waiters: &'a Waiters,
     pub id: RequestId,
     receiver: oneshot::Receiver<Answer>,
@@ -140,14 +142,14 @@ pub(super) struct Waiting<'a> {
     asked: Option<&'a Inbox>,
 }
 
-impl Waiting<'_> {
+impl WaiterGuard<'_> {
     /// Waits for the answer. Cancel safe, but must not be called again after it has returned.
     pub async fn answer(&mut self) -> Answer {
         (&mut self.receiver).await.unwrap_or_else(|_| unanswered())
     }
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for WaiterGuard<'_> {
     fn drop(&mut self) {
         let unanswered = self.waiters.shard(&self.id).lock().remove(&self.id).is_some();
         if unanswered && let Some(inbox) = self.asked {

@@ -11,7 +11,7 @@ use raft::{
 };
 
 use super::{
-    DurableState, Witnessed,
+    DurableState, PeerStates,
     tail::Tail,
     writer::{Recovered, decode_entry},
 };
@@ -48,7 +48,7 @@ pub struct RaftLog<E> {
     /// through a shared reference.
     snapshot_wanted: Cell<bool>,
     /// This member's durable raft state at the start, and the known state of the other members.
-    recovered: (DurableState, Arc<Witnessed>),
+    recovered: (DurableState, Arc<PeerStates>),
 }
 
 impl<E: Engine> RaftLog<E> {
@@ -86,13 +86,13 @@ impl<E: Engine> RaftLog<E> {
             installed: recovered.snapshot.index,
             available: None,
             snapshot_wanted: Cell::new(false),
-            recovered: (recovered.promises(), Arc::new(recovered.witnessed.clone())),
+            recovered: (recovered.durable_state(), Arc::new(recovered.peer_states.clone())),
         })
     }
 
     /// Returns this member's durable raft state at the start, and the state of the other members
     /// known then.
-    pub fn recovered(&self) -> (DurableState, Arc<Witnessed>) {
+    pub fn recovered(&self) -> (DurableState, Arc<PeerStates>) {
         self.recovered.clone()
     }
 

@@ -6,8 +6,8 @@
 //! together with all others that are waiting, as one batch.
 
 mod agreement;
+mod durable_state;
 mod log;
-mod promises;
 mod tail;
 mod trail;
 mod watermark;
@@ -23,8 +23,8 @@ use raft::eraftpb::{Entry, HardState};
 use crate::proto::LogPosition;
 
 pub use agreement::Agreement;
+pub use durable_state::{DurableState, PeerStates};
 pub use log::RaftLog;
-pub use promises::{DurableState, Witnessed};
 pub use watermark::Watermark;
 pub use writer::{
     FOUNDING_POSITION, LogWriter, Recovered, found, join, state_dir, store_incarnation,
@@ -50,7 +50,7 @@ pub struct Persist {
     /// Compacts the log: drops all entries up to and including this position.
     pub compact: Option<LogPosition>,
     /// The durable raft state that the other members are known to have, if it has changed.
-    pub witnessed: Option<Arc<Witnessed>>,
+    pub peer_states: Option<Arc<PeerStates>>,
     /// Whether the write must be confirmed only after an fsync.
     pub sync: bool,
 }

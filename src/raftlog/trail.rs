@@ -32,7 +32,7 @@ type Position = (u64, u64);
 
 /// The open watermark file.
 #[derive(Debug)]
-pub(super) struct Trail {
+pub(super) struct LogEndMark {
     path: PathBuf,
     file: File,
     /// Sequence number of the newest record. The record with the highest number applies.
@@ -40,7 +40,7 @@ pub(super) struct Trail {
     last: Position,
 }
 
-impl Trail {
+impl LogEndMark {
     /// Checks that the log is not behind the newest record, if there is one.
     pub(super) fn check(path: &Path, recovered: &Recovered) -> Result<(), Fatal> {
         newest(path, recovered).map(drop)
@@ -163,18 +163,18 @@ mod tests {
     fn a_log_that_ends_before_the_newest_note_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("watermark-log");
-        Trail::check(&path, &recovered(0, 0)).unwrap();
-        let mut trail = Trail::open(path.clone(), &recovered(2, 5)).unwrap();
+        LogEndMark::check(&path, &recovered(0, 0)).unwrap();
+        let mut trail = LogEndMark::open(path.clone(), &recovered(2, 5)).unwrap();
         for index in 6..=9 {
             trail.follow(at(2, index)).unwrap();
         }
         drop(trail);
         for (term, index) in [(2, 8), (1, 20), (0, 0)] {
-            let refused = Trail::check(&path, &recovered(term, index)).unwrap_err();
+            let refused = LogEndMark::check(&path, &recovered(term, index)).unwrap_err();
             assert!(refused.to_string().contains("behind its own watermark"), "{refused}");
         }
         for (term, index) in [(2, 9), (2, 10), (3, 7)] {
-            Trail::open(path.clone(), &recovered(term, index)).unwrap();
+            LogEndMark::open(path.clone(), &recovered(term, index)).unwrap();
         }
     }
 
@@ -182,30 +182,30 @@ mod tests {
     fn a_log_that_becomes_shorter_in_order_is_not_behind() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("watermark-log");
-        let mut trail = Trail::open(path.clone(), &recovered(5, 70)).unwrap();
+        let mut trail = LogEndMark::open(path.clone(), &recovered(5, 70)).unwrap();
         trail.allow(at(5, 71)).unwrap();
-        Trail::check(&path, &recovered(5, 70)).unwrap();
+        LogEndMark::check(&path, &recovered(5, 70)).unwrap();
         trail.allow(at(4, 90)).unwrap();
-        Trail::check(&path, &recovered(4, 90)).unwrap();
-        Trail::check(&path, &recovered(4, 89)).unwrap_err();
+        LogEndMark::check(&path, &recovered(4, 90)).unwrap();
+        LogEndMark::check(&path, &recovered(4, 89)).unwrap_err();
     }
 
     #[test]
     fn one_damaged_note_leaves_the_other_and_two_are_refused() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("watermark-log");
-        let mut trail = Trail::open(path.clone(), &recovered(2, 5)).unwrap();
+        let mut trail = LogEndMark::open(path.clone(), &recovered(2, 5)).unwrap();
         trail.follow(at(2, 6)).unwrap();
         trail.follow(at(2, 7)).unwrap();
         let mut bytes = fs::read(&path).unwrap();
         let newest = usize::try_from(trail.number % 2).unwrap() * PLACE_BYTES;
         bytes[newest + 9] ^= 1;
         fs::write(&path, &bytes).unwrap();
-        Trail::check(&path, &recovered(2, 6)).unwrap();
-        Trail::check(&path, &recovered(2, 5)).unwrap_err();
+        LogEndMark::check(&path, &recovered(2, 6)).unwrap();
+        LogEndMark::check(&path, &recovered(2, 5)).unwrap_err();
         bytes[PLACE_BYTES - newest + 9] ^= 1;
         fs::write(&path, &bytes).unwrap();
-        let refused = Trail::check(&path, &recovered(2, 7)).unwrap_err();
+        let refused = LogEndMark::check(&path, &recovered(2, 7)).unwrap_err();
         assert!(refused.to_string().contains("is damaged"), "{refused}");
     }
 }

@@ -5,7 +5,7 @@
 //! be lost silently. So the recovered database must not be behind its watermark.
 //!
 //! One file holds term and vote, and is durably replaced whenever they change. The other, the
-//! [`Trail`], records the end of the log with each sync.
+//! [`LogEndMark`], records the end of the log with each sync.
 
 use std::{
     fs::{self, File},
@@ -16,7 +16,7 @@ use std::{
 use raft::eraftpb::HardState;
 use sha2::{Digest as _, Sha256};
 
-use super::{Recovered, trail::Trail};
+use super::{Recovered, trail::LogEndMark};
 use crate::{error::Fatal, proto::LogPosition, version};
 
 /// Format version of the file, its first number. Every format ends in the SHA-256 of everything
@@ -37,7 +37,7 @@ pub struct Watermark {
     vote: u64,
     /// Position of the last entry in the file, as (term, index).
     last: (u64, u64),
-    trail: Trail,
+    trail: LogEndMark,
 }
 
 impl Watermark {
@@ -48,7 +48,7 @@ impl Watermark {
     /// When the database is behind its watermark, or one of the watermark files is damaged.
     pub fn check(path: &Path, recovered: &Recovered) -> Result<(), Fatal> {
         stored_last(path, recovered)?;
-        Trail::check(&trail_path(path), recovered)
+        LogEndMark::check(&trail_path(path), recovered)
     }
 
     /// Opens the watermark in `path` and compares the database with it.
@@ -57,7 +57,7 @@ impl Watermark {
     /// As [`check`](Self::check), and when the disk refuses a write.
     pub fn open(path: PathBuf, recovered: &Recovered) -> Result<Self, Fatal> {
         let last = stored_last(&path, recovered)?;
-        let trail = Trail::open(trail_path(&path), recovered)?;
+        let trail = LogEndMark::open(trail_path(&path), recovered)?;
         let HardState { term, vote, .. } = recovered.hard_state;
         Ok(Self { path, term, vote, last, trail })
     }

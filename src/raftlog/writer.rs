@@ -7,7 +7,7 @@ use prost::Message as _;
 use protobuf::Message as _;
 use raft::eraftpb::{Entry, HardState};
 
-use super::{CEILING, DurableState, Persist, Witnessed};
+use super::{CEILING, DurableState, PeerStates, Persist};
 use crate::{
     error::Fatal,
     proto::{self, FoundingRecord, Identity, LogPosition},
@@ -96,9 +96,9 @@ impl<E: Engine> LogWriter<E> {
                 keys::entry(position.index + 1).to_vec(),
             );
         }
-        if let Some(witnessed) = &persist.witnessed {
-            let value = proto::Witnessed::from(&**witnessed).encode_to_vec();
-            batch.put(Family::State, keys::WITNESSED, value);
+        if let Some(peer_states) = &persist.peer_states {
+            let value = proto::PeerStates::from(&**peer_states).encode_to_vec();
+            batch.put(Family::State, keys::PEER_STATES, value);
         }
         Ok(())
     }
@@ -124,7 +124,7 @@ pub struct Recovered {
     /// Name of the live state directory.
     pub live_state: Option<String>,
     /// The durable raft state that the other members are known to have.
-    pub witnessed: Witnessed,
+    pub peer_states: PeerStates,
 }
 
 impl Recovered {
@@ -142,9 +142,9 @@ impl Recovered {
             snapshot: message(engine, keys::SNAPSHOT, "snapshot position")?.unwrap_or_default(),
             ..Self::default()
         };
-        let witnessed: Option<proto::Witnessed> =
-            message(engine, keys::WITNESSED, "memory of the other members' promises")?;
-        recovered.witnessed = witnessed.unwrap_or_default().into();
+        let peer_states: Option<proto::PeerStates> =
+            message(engine, keys::PEER_STATES, "memory of the other members' promises")?;
+        recovered.peer_states = peer_states.unwrap_or_default().into();
         if let Some(value) = engine.get(Family::State, keys::INCARNATION)? {
             recovered.incarnation = Some(number(&value, "incarnation")?);
         }
@@ -183,7 +183,7 @@ impl Recovered {
     }
 
     /// Returns the durable raft state of this member, on which other members rely.
-    pub fn promises(&self) -> DurableState {
+    pub fn durable_state(&self) -> DurableState {
         let HardState { term, vote, .. } = self.hard_state;
         DurableState { term, vote, last: self.last }
     }

@@ -21,7 +21,7 @@ impl<E: Engine> Replica<E> {
 
     pub(super) fn tick(&mut self, effects: &mut Vec<Effect>) {
         self.now += 1;
-        self.reads.retry(self.now.saturating_sub(self.read_patience()));
+        self.reads.retry(self.now.saturating_sub(self.read_timeout()));
         self.promote_learners();
         self.settle_transfers(effects);
         self.write_news(effects);
@@ -78,8 +78,8 @@ impl<E: Engine> Replica<E> {
     }
 
     /// Logs that this member stops serving because of a CORRUPT alarm, or that it serves again.
-    pub(super) fn tell_accused(&self, was_accused: bool) {
-        match (was_accused, self.is_marked_corrupt(self.options.id)) {
+    pub(super) fn report_corruption_mark(&self, was_marked_corrupt: bool) {
+        match (was_marked_corrupt, self.is_marked_corrupt(self.options.id)) {
             (false, true) => slog::error!(
                 self.logger,
                 "the CORRUPT alarm names this member: it serves no requests until the alarm is \
@@ -97,7 +97,7 @@ impl<E: Engine> Replica<E> {
     }
 
     /// Returns the number of ticks after which an unanswered ReadIndex round is repeated.
-    fn read_patience(&self) -> u64 {
+    fn read_timeout(&self) -> u64 {
         (self.options.election_ticks as u64 / 2).max(2)
     }
 

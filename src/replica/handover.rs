@@ -8,12 +8,12 @@ use crate::{error::Rejected, machine, proto::RequestId, storage::Engine};
 /// many keys, is work that every member has to do. For the same reason only a member that has
 /// applied more than the leader takes over. Any other would be stuck at the same entry, and
 /// leadership would only go round.
-const APPLY_PATIENCE: u64 = 3;
+const APPLY_TIMEOUT: u64 = 3;
 
 /// Number of election timeouts after which a leader hands over again because of the same entry, if
 /// it already did so in another term. An entry that is still not applied by then is not slow, but
 /// stuck on this member.
-const STALL_MEMORY: u64 = 10 * APPLY_PATIENCE;
+const STALL_MEMORY: u64 = 10 * APPLY_TIMEOUT;
 
 /// A request to make a member the leader.
 #[derive(Debug)]
@@ -66,13 +66,13 @@ impl<E: Engine> Replica<E> {
             self.hand_over("its disk has stalled for longer than an election timeout");
         }
         let lead_since = self.handover.lead_since;
-        if self.applying.oldest_age(self.now, lead_since) > APPLY_PATIENCE * election {
+        if self.applying.oldest_age(self.now, lead_since) > APPLY_TIMEOUT * election {
             self.leave_lead_to_the_advanced();
         }
         if self.stopping {
             self.hand_over("this member is stopping");
         }
-        self.lead_no_longer_if_accused();
+        self.step_down_if_corrupt();
     }
 
     /// Hands leadership over to a member that has applied more than this one. For one entry it does
@@ -80,9 +80,9 @@ impl<E: Engine> Replica<E> {
     /// `STALL_MEMORY` limits how long that holds.
     fn leave_lead_to_the_advanced(&mut self) {
         let (applied, term) = (self.applied.index, self.node.raft.term);
-        let patience = STALL_MEMORY * self.options.election_ticks as u64;
+        let time_limit = STALL_MEMORY * self.options.election_ticks as u64;
         let has_tried = |(index, before, tick): (u64, u64, u64)| {
-            index == applied && before != term && self.now - tick < patience
+            index == applied && before != term && self.now - tick < time_limit
         };
         if self.handover.stalled.is_some_and(has_tried) {
             return;
@@ -93,7 +93,7 @@ impl<E: Engine> Replica<E> {
         }
     }
 
-    pub(super) fn lead_no_longer_if_accused(&mut self) {
+    pub(super) fn step_down_if_corrupt(&mut self) {
         if self.defers_to_others() {
             self.hand_over("its state differs from the others' (CORRUPT alarm)");
         }

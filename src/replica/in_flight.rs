@@ -44,7 +44,7 @@ impl Write {
 
 /// Writes in flight, oldest first.
 #[derive(Debug, Default)]
-pub(super) struct Persisting {
+pub(super) struct WritesInFlight {
     writes: VecDeque<Write>,
     bytes: usize,
     last_number: u64,
@@ -54,7 +54,7 @@ pub(super) struct Persisting {
     max_bytes: usize,
 }
 
-impl Persisting {
+impl WritesInFlight {
     /// Returns an empty queue after a start, with the state that was found on disk.
     pub fn new(durable: DurableState, commit: u64, max_bytes: usize) -> Self {
         let (written_commit, durable_commit) = (commit, commit);
@@ -153,7 +153,7 @@ struct Batch {
 ///
 /// Invariant: applied index <= `handed_out` <= `committed`.
 #[derive(Debug)]
-pub(super) struct Applying {
+pub(super) struct AppliesInFlight {
     under_way: VecDeque<Batch>,
     bytes: usize,
     max_bytes: usize,
@@ -167,7 +167,7 @@ pub(super) struct Applying {
     removal: u64,
 }
 
-impl Applying {
+impl AppliesInFlight {
     pub fn new(applied: u64, max_bytes: usize) -> Self {
         Self {
             under_way: VecDeque::new(),

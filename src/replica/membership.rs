@@ -11,7 +11,7 @@ use raft::{ProgressState, StateRole};
 
 use super::{
     Answer, Effect, Replica,
-    peer_versions::Spoken,
+    peer_versions::PeerVersions,
     quorum::{Answers, Quorum},
 };
 use crate::{
@@ -43,7 +43,7 @@ pub(super) struct Membership {
     /// Otherwise 0.
     pub own_removal: u64,
     /// Protocol versions that the members support.
-    pub spoken: Spoken,
+    pub peer_versions: PeerVersions,
     /// Answers that the members have sent to this leader.
     pub answers: Answers,
 }

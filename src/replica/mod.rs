@@ -53,9 +53,9 @@ pub use status::Status;
 
 use announcements::Announcements;
 use handover::Handover;
-use in_flight::{Applying, Persisting};
+use in_flight::{AppliesInFlight, WritesInFlight};
 use membership::Membership;
-use peer_durability::Witness;
+use peer_durability::PeerDurability;
 use proposals::{Proposals, Queued};
 use reads::Reads;
 use snapshots::Snapshots;
@@ -143,10 +143,10 @@ pub struct Replica<E: Engine> {
     reads: Reads,
     membership: Membership,
     handover: Handover,
-    persisting: Persisting,
-    applying: Applying,
+    persisting: WritesInFlight,
+    applying: AppliesInFlight,
     snapshots: Snapshots,
-    witness: Witness,
+    peer_durability: PeerDurability,
     announcements: Announcements,
     /// Ticks since the start.
     now: u64,
@@ -173,9 +173,9 @@ impl<E: Engine> Replica<E> {
         logger: Logger,
     ) -> Result<Self, Fatal> {
         let snapshots = Snapshots::new(log.first() - 1, log.installed_index());
-        let (promises, witnessed) = log.recovered();
+        let (durable_state, peer_states) = log.recovered();
         let commit = log.hard_state().commit;
-        let persisting = Persisting::new(promises, commit, options.max_persist_bytes);
+        let persisting = WritesInFlight::new(durable_state, commit, options.max_persist_bytes);
         let config = options.raft(applied.index);
         // Raft logs every step of an election. Only its warnings and errors are kept; `tell_role`
         // logs the changes that matter.
@@ -195,9 +195,9 @@ impl<E: Engine> Replica<E> {
             membership: Membership::default(),
             handover: Handover::default(),
             persisting,
-            applying: Applying::new(applied.index, options.max_apply_bytes),
+            applying: AppliesInFlight::new(applied.index, options.max_apply_bytes),
             snapshots,
-            witness: Witness::new(witnessed),
+            peer_durability: PeerDurability::new(peer_states),
             announcements: Announcements::default(),
             now: 0,
             rng: SmallRng::seed_from_u64(options.seed),
@@ -212,7 +212,7 @@ impl<E: Engine> Replica<E> {
             alarms,
             applied,
         };
-        replica.tell_accused(false);
+        replica.report_corruption_mark(false);
         Ok(replica)
     }
 
@@ -243,7 +243,7 @@ impl<E: Engine> Replica<E> {
                 self.snapshot_sent(to, position, success);
             }
             Event::Unreachable(id) => self.node.report_unreachable(id),
-            Event::Speaks { member, newest } => self.membership.spoken.heard(member, newest),
+            Event::Speaks { member, newest } => self.membership.peer_versions.heard(member, newest),
             Event::Announce => self.announce(),
             Event::StepDown => {
                 self.stopping = true;
@@ -290,7 +290,7 @@ impl<E: Engine> Replica<E> {
             slog::warn!(self.logger, "dropped a {kind:?} from member {}: {why}", message.from);
             return;
         }
-        self.witness(&message);
+        self.peer_durability(&message);
         self.hear_answer(&message);
         let ignored = match message.get_msg_type() {
             // Checked on a leader too: if the message has a later term, raft steps down and then
@@ -509,14 +509,14 @@ impl<E: Engine> Replica<E> {
         self.node.advance_apply_to(position.index);
         self.release_reads(effects);
         if let Some(alarms) = alarms {
-            let was_accused = self.is_marked_corrupt(self.options.id);
+            let was_marked_corrupt = self.is_marked_corrupt(self.options.id);
             self.alarms = alarms;
-            self.tell_accused(was_accused);
-            self.lead_no_longer_if_accused();
+            self.report_corruption_mark(was_marked_corrupt);
+            self.step_down_if_corrupt();
         }
         if let Some(members) = members {
             self.members = members;
-            self.witness.forget(&self.members.removed_ids, self.now);
+            self.peer_durability.forget(&self.members.removed_ids, self.now);
             if self.members.removed_ids.contains(&self.options.id) {
                 self.leave(effects);
             }

@@ -14,31 +14,31 @@ use super::{Effect, Replica, in_flight::Write};
 use crate::{
     machine,
     proto::LogPosition,
-    raftlog::{DurableState, Persist, Witnessed},
+    raftlog::{DurableState, PeerStates, Persist},
     storage::Engine,
 };
 
 /// Durable state of the other members, as their messages implied it.
 #[derive(Debug, Default)]
-pub(super) struct Witness {
-    heard: Arc<Witnessed>,
+pub(super) struct PeerDurability {
+    heard: Arc<PeerStates>,
     /// Tick since which a part of `heard` is not yet in flight to the disk.
     news_since: Option<u64>,
 }
 
-impl Witness {
-    pub fn new(heard: Arc<Witnessed>) -> Self {
+impl PeerDurability {
+    pub fn new(heard: Arc<PeerStates>) -> Self {
         Self { heard, news_since: None }
     }
 
     /// Returns the known durable state of the other members.
-    pub fn heard(&self) -> Arc<Witnessed> {
+    pub fn heard(&self) -> Arc<PeerStates> {
         Arc::clone(&self.heard)
     }
 
     /// Returns the known state if a part of it is not on disk yet. The next write for another
     /// reason includes it; `write_news` writes it if there is none for a while.
-    pub fn take_news(&mut self) -> Option<Arc<Witnessed>> {
+    pub fn take_news(&mut self) -> Option<Arc<PeerStates>> {
         self.news_since.take().map(|_| self.heard())
     }
 
@@ -55,10 +55,10 @@ impl Witness {
         }
     }
 
-    fn learn(&mut self, member: u64, promises: &DurableState, now: u64) {
+    fn learn(&mut self, member: u64, durable_state: &DurableState, now: u64) {
         let known = self.heard.of(member).copied();
-        if known.unwrap_or_default().learn(promises) {
-            Arc::make_mut(&mut self.heard).learn(member, promises);
+        if known.unwrap_or_default().learn(durable_state) {
+            Arc::make_mut(&mut self.heard).learn(member, durable_state);
             self.news_since.get_or_insert(now);
         }
     }
@@ -67,12 +67,12 @@ impl Witness {
 impl<E: Engine> Replica<E> {
     /// Returns what this member has on disk, as far as others rely on it, and the known durable
     /// state of the others. The messages that this member sends are never ahead of the former.
-    pub fn promises(&self) -> (DurableState, Arc<Witnessed>) {
-        (self.persisting.durable(), self.witness.heard())
+    pub fn durable_state(&self) -> (DurableState, Arc<PeerStates>) {
+        (self.persisting.durable(), self.peer_durability.heard())
     }
 
     /// Records the durable state that a message implies for its sender.
-    pub(super) fn witness(&mut self, message: &Message) {
+    pub(super) fn peer_durability(&mut self, message: &Message) {
         let Message { from, to, term, index, reject, .. } = *message;
         if machine::member(&self.members, from).is_none() {
             return;
@@ -92,23 +92,23 @@ impl<E: Engine> Replica<E> {
             | MessageType::MsgHeartbeatResponse => (0, LogPosition::default()),
             _ => return,
         };
-        self.witness.learn(from, &DurableState { term, vote, last }, self.now);
+        self.peer_durability.learn(from, &DurableState { term, vote, last }, self.now);
     }
 
     /// Writes the known durable state of the others to disk, if no other write has included it for
     /// an election timeout. A member that is killed while there are no writes has to remember it,
     /// too.
     pub(super) fn write_news(&mut self, effects: &mut Vec<Effect>) {
-        let is_due = self.witness.news_age(self.now) >= self.options.election_ticks as u64;
+        let is_due = self.peer_durability.news_age(self.now) >= self.options.election_ticks as u64;
         if !is_due || !self.persisting.is_idle() || mutant!(ForgetWhatWasHeard) {
             return;
         }
         let number = self.persisting.next_number();
         self.persisting.push(Write { number, born: self.now, ..Write::default() });
-        let witnessed = self.witness.take_news();
+        let peer_states = self.peer_durability.take_news();
         effects.push(Effect::Persist(Persist {
             number,
-            witnessed,
+            peer_states,
             sync: true,
             ..Persist::default()
         }));

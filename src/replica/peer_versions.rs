@@ -12,9 +12,9 @@ use crate::{
 
 /// Newest protocol version that each peer supports, as last reported by the peer.
 #[derive(Debug, Default)]
-pub(super) struct Spoken(BTreeMap<u64, u32>);
+pub(super) struct PeerVersions(BTreeMap<u64, u32>);
 
-impl Spoken {
+impl PeerVersions {
     pub fn heard(&mut self, member: u64, newest: u32) {
         self.0.insert(member, newest);
     }
@@ -47,7 +47,7 @@ impl<E: Engine> Replica<E> {
     /// applied entry needs that protocol: a member without it could not apply the log. So a member
     /// that is down keeps a new leader from nothing that was possible before.
     fn members_below(&self, protocol: u32) -> impl Iterator<Item = u64> {
-        let speaks = |id| *self.membership.spoken.0.get(&id).unwrap_or(&PROTOCOL.oldest());
+        let speaks = |id| *self.membership.peer_versions.0.get(&id).unwrap_or(&PROTOCOL.oldest());
         let ids = self.members.members.iter().map(|member| member.id);
         let is_agreed = protocol <= self.options.protocol;
         ids.filter(move |id| !is_agreed && *id != self.options.id && speaks(*id) < protocol)

@@ -107,7 +107,7 @@ impl<E: Engine> Replica<E> {
             // Keeps the stored commit index close to the current one.
             persist.hard_state = Some(self.node.raft.hard_state());
         }
-        persist.witnessed = self.witness.take_news();
+        persist.peer_states = self.peer_durability.take_news();
         let (first, last) = (persist.entries.first(), persist.entries.last());
         persist.number = self.persisting.next_number();
         self.snapshots.appended(persist.bytes() as u64);

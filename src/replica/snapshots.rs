@@ -23,7 +23,7 @@ const MAX_GAP_BYTES: u64 = 32 << 20;
 
 /// Number of election timeouts after which a transfer whose outcome was never reported counts as
 /// failed, so that no follower is stuck for ever.
-const TRANSFER_PATIENCE: u64 = 3_600;
+const TRANSFER_TIMEOUT: u64 = 3_600;
 
 #[derive(Debug)]
 struct SnapshotTransfer {
@@ -33,7 +33,7 @@ struct SnapshotTransfer {
 
 /// A member that has just received a snapshot, and is catching up on the entries written meanwhile.
 #[derive(Debug)]
-struct Following {
+struct CatchUp {
     /// Index of the snapshot.
     index: u64,
     /// Tick until which the log keeps the entries that this member needs. It gets as much time as
@@ -56,7 +56,7 @@ pub(super) struct Snapshots {
     /// Transfers in progress, by receiver.
     transfers: BTreeMap<u64, SnapshotTransfer>,
     /// Receivers that are catching up after their transfer.
-    following: BTreeMap<u64, Following>,
+    following: BTreeMap<u64, CatchUp>,
     /// Index up to which every member has the log, as reported by a leader.
     held: u64,
 }
@@ -189,9 +189,9 @@ impl<E: Engine> Replica<E> {
     pub(super) fn send_snapshot(&mut self, message: Message, effects: &mut Vec<Effect>) {
         let metadata = message.get_snapshot().get_metadata();
         let position = LogPosition { index: metadata.index, term: metadata.term };
-        let patience = TRANSFER_PATIENCE * self.options.election_ticks as u64;
+        let time_limit = TRANSFER_TIMEOUT * self.options.election_ticks as u64;
         if let Some(transfer) = self.snapshots.transfers.get(&message.to)
-            && self.now - transfer.born < patience
+            && self.now - transfer.born < time_limit
         {
             // A transfer to this member is still running. If it ends with another snapshot than
             // raft now waits for, it is reported as a failure, and raft asks again.
@@ -217,7 +217,7 @@ impl<E: Engine> Replica<E> {
         let took = self.now - sent.remove().born;
         if success {
             let until = self.now + took;
-            self.snapshots.following.insert(to, Following { index: position.index, until });
+            self.snapshots.following.insert(to, CatchUp { index: position.index, until });
         }
         let awaited = self
             .node

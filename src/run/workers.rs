@@ -15,7 +15,7 @@ use tokio::{
 use crate::error::Fatal;
 
 /// Maximum time that a runtime's shutdown waits for blocking tasks.
-pub const PATIENCE: Duration = Duration::from_millis(200);
+pub const TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Returns a runtime with this number of worker threads. With one, the thread that blocks on the
 /// runtime runs all tasks, because waking several threads and sharing tasks between them costs more
@@ -61,7 +61,7 @@ impl Workers {
             let _running = running;
             // Nothing is sent. The wait ends when the sender is dropped.
             drop(runtime.block_on(told));
-            runtime.shutdown_timeout(PATIENCE);
+            runtime.shutdown_timeout(TIMEOUT);
         };
         thread::Builder::new().name(name.to_owned()).spawn(run).map_err(refused)?;
         Ok(Self { handle, end, ended })
@@ -76,7 +76,7 @@ impl Workers {
     /// process ends.
     pub fn stop(self) {
         drop(self.end);
-        let _gave_up = self.ended.recv_timeout(2 * PATIENCE);
+        let _gave_up = self.ended.recv_timeout(2 * TIMEOUT);
     }
 }
 

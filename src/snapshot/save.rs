@@ -29,7 +29,7 @@ use crate::{
 };
 
 /// Maximum time for a member to accept a connection.
-const CONNECT_PATIENCE: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Interval between keep-alive pings on a silent connection, and maximum time for the answer. The
 /// connection is silent while the member creates the snapshot.
@@ -238,7 +238,7 @@ async fn request(member: &Member) -> Result<Streaming<SnapshotResponse>, Fatal> 
     let endpoint =
         Endpoint::from_shared(member.to_string()).map_err(|e| unreachable(member, &e))?;
     let endpoint = endpoint
-        .connect_timeout(CONNECT_PATIENCE)
+        .connect_timeout(CONNECT_TIMEOUT)
         .http2_keep_alive_interval(KEEP_ALIVE)
         .keep_alive_timeout(KEEP_ALIVE);
     let connected = member.clone();

@@ -116,14 +116,14 @@ impl Floor {
     /// Protects the history that reads at `revision` need, until the guard is dropped. The reader
     /// must take its snapshot after this call, and must refuse to read below the compaction
     /// revision that it finds there. No history after that revision was removed.
-    pub fn keep(&self, revision: u64) -> Kept {
+    pub fn keep(&self, revision: u64) -> HistoryPin {
         let mut bounds = self.0.bounds.lock();
         // Later changes may reference any of the changes from here on.
         let changes_from = bounds.changes.written;
         bounds.past.begin(revision);
         bounds.changes.begin(changes_from);
         drop(bounds);
-        Kept { floor: self.clone(), revision, changes_from }
+        HistoryPin { floor: self.clone(), revision, changes_from }
     }
 
     /// Runs a flush. If it succeeds, all compactions recorded before it are durable.
@@ -148,13 +148,13 @@ impl Floor {
 
 /// Guard that protects the history a reader needs; see [`Floor::keep`].
 #[derive(Debug)]
-pub struct Kept {
+pub struct HistoryPin {
     floor: Floor,
     revision: u64,
     changes_from: u64,
 }
 
-impl Drop for Kept {
+impl Drop for HistoryPin {
     fn drop(&mut self) {
         let mut bounds = self.floor.0.bounds.lock();
         bounds.past.end(self.revision);

@@ -57,7 +57,7 @@ pub const TRUNCATED: &[u8] = b"truncated";
 pub const LIVE_STATE: &[u8] = b"live_state";
 
 /// `state`: the durable raft state that the other members are known to have.
-pub const WITNESSED: &[u8] = b"witnessed";
+pub const PEER_STATES: &[u8] = b"witnessed";
 
 /// `meta`: position of the last applied log entry.
 pub const APPLIED: &[u8] = b"applied";
@@ -351,7 +351,7 @@ mod tests {
             SNAPSHOT,
             TRUNCATED,
             LIVE_STATE,
-            WITNESSED,
+            PEER_STATES,
         ];
         let meta = [FORMAT, APPLIED, MEMBERS, ALARMS, DELETIONS, AUTH, AUTH_USERS, AUTH_ROLES];
         for family in [state.as_slice(), &meta] {

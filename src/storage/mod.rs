@@ -28,7 +28,7 @@ use bytes::Bytes;
 
 use crate::error::Fatal;
 
-pub use floor::{Floor, Kept};
+pub use floor::{Floor, HistoryPin};
 pub use paced::Paced;
 pub use pending::Pending;
 pub use sorter::{Sorted, Sorter};

@@ -26,7 +26,7 @@ pub struct Paced {
     file: File,
     /// Bytes written since the last sync began.
     unsynced: usize,
-    syncing: Option<Syncing>,
+    syncing: Option<SyncThread>,
 }
 
 impl Paced {
@@ -51,7 +51,7 @@ impl Paced {
     fn sync(&mut self, wait: bool) -> io::Result<()> {
         let syncing = match &mut self.syncing {
             Some(syncing) => syncing,
-            none => none.insert(Syncing::new(&self.file)?),
+            none => none.insert(SyncThread::new(&self.file)?),
         };
         if syncing.is_over(wait)? {
             syncing.begin()?;
@@ -80,13 +80,13 @@ impl Write for Paced {
 
 /// Handle to a thread that syncs a file on request.
 #[derive(Debug)]
-struct Syncing {
+struct SyncThread {
     wanted: SyncSender<()>,
     done: Receiver<io::Result<()>>,
     is_at_it: bool,
 }
 
-impl Syncing {
+impl SyncThread {
     fn new(file: &File) -> io::Result<Self> {
         let file = file.try_clone()?;
         let ((wanted, asked), (answer, done)) = (sync_channel(1), sync_channel(1));

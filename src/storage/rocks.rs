@@ -40,8 +40,8 @@ use super::{
 };
 use crate::error::Fatal;
 use directory::{fatal, refuse_without_manifest, wal_bytes};
-use lookup_pool::Looking;
-use merging::Merging;
+use lookup_pool::LookupPool;
+use merging::CompactionPolicy;
 use options::{database_options, family_options, late_options, look_up_options};
 use rows::{Pairs, Rows, Snapshot, Values};
 use wal_prealloc::Room;
@@ -112,8 +112,8 @@ struct Inner {
     floor: Floor,
     /// The [`Floor`] of `changes` up to which obsolete table files were last unlinked.
     unlinked: AtomicU64,
-    merging: Merging,
-    looking: Looking,
+    merging: CompactionPolicy,
+    lookups: LookupPool,
     room: Room,
     /// The first write that failed. RocksDB may recover by itself and accept writes again, but must
     /// not be used for writes once a caller was told that one failed.
@@ -209,8 +209,8 @@ impl RocksEngine {
             budget: budget.clone(),
             floor,
             unlinked: AtomicU64::new(0),
-            merging: Merging::default(),
-            looking: Looking::default(),
+            merging: CompactionPolicy::default(),
+            lookups: LookupPool::default(),
             room: Room::default(),
             failed: OnceLock::new(),
         }));
@@ -313,14 +313,14 @@ impl RocksEngine {
     /// Returns the value of a key, pinned in RocksDB's memory instead of copied.
     fn pinned(&self, family: Family, key: &[u8]) -> Result<Option<DBPinnableSlice<'_>>, Fatal> {
         let look = || self.0.db.get_pinned_cf(self.handle(family), key);
-        self.0.looking.look(1, look).map_err(|cause| self.fatal("read", &cause))
+        self.0.lookups.look(1, look).map_err(|cause| self.fatal("read", &cause))
     }
 
     /// Returns the values of some keys, for callers that cache them.
     fn look_up(&self, family: Family, keys: &[Bytes]) -> Result<Vec<Option<Bytes>>, Fatal> {
         let (handle, options) = (self.handle(family), look_up_options());
         let look = || self.0.db.batched_multi_get_cf_opt(handle, keys, true, &options);
-        let copied = self.0.looking.look(keys.len(), look).into_iter().map(|value| {
+        let copied = self.0.lookups.look(keys.len(), look).into_iter().map(|value| {
             let value = value.map_err(|cause| self.fatal("read", &cause))?;
             Ok(value.map(|value| Bytes::copy_from_slice(&value)))
         });
@@ -413,7 +413,7 @@ impl Reader for RocksEngine {
 
     fn get_many(&self, family: Family, keys: &[Bytes]) -> Result<Vec<Option<Bytes>>, Fatal> {
         let engine = self.clone();
-        self.0.looking.look_for_all(keys, move |keys| engine.look_up(family, keys))
+        self.0.lookups.look_for_all(keys, move |keys| engine.look_up(family, keys))
     }
 
     fn scan(
@@ -490,7 +490,7 @@ impl Engine for RocksEngine {
     }
 
     fn look_ups_wait(&self) -> bool {
-        self.0.looking.waits()
+        self.0.lookups.waits()
     }
 
     fn freeze(&self) -> RocksFrozen<'_> {

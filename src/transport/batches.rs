@@ -15,8 +15,7 @@ use tokio::{sync::oneshot, task::yield_now, time};
 
 use super::{
     client::{
-        CallError, FORWARD_PATIENCE, ForwardError, MAX_ANSWER_BYTES, call_error, refusal,
-        understood,
+        CallError, FORWARD_TIMEOUT, ForwardError, MAX_ANSWER_BYTES, call_error, refusal, understood,
     },
     frame::FrameReader,
     headers,
@@ -43,7 +42,7 @@ const MAX_WAITING: usize = 16_384;
 const MAX_WAITING_BYTES: usize = 64 << 20;
 
 /// Answer to a command, or the reason why there is none.
-pub(super) type Told = Result<ForwardResponse, ForwardError>;
+pub(super) type ForwardResult = Result<ForwardResponse, ForwardError>;
 
 /// Leader that gets the commands, and the identity of the sender.
 #[derive(Debug, Clone, PartialEq)]
@@ -64,7 +63,7 @@ pub(super) struct Batches {
 
 #[derive(Debug, Default)]
 struct Queue {
-    waiting: VecDeque<Waiting>,
+    waiting: VecDeque<QueuedCommand>,
     bytes: usize,
     calls: usize,
     next_ticket: u64,
@@ -72,13 +71,13 @@ struct Queue {
 
 /// Queued command that no call has taken yet.
 #[derive(Debug)]
-struct Waiting {
+struct QueuedCommand {
     ticket: u64,
     leader: Leader,
     request: ForwardRequest,
     bytes: usize,
     timeout: Duration,
-    answer: oneshot::Sender<Told>,
+    answer: oneshot::Sender<ForwardResult>,
 }
 
 impl Queue {
@@ -89,7 +88,7 @@ impl Queue {
         leader: Leader,
         request: ForwardRequest,
         timeout: Duration,
-        answer: oneshot::Sender<Told>,
+        answer: oneshot::Sender<ForwardResult>,
     ) -> Option<u64> {
         let bytes = request.encoded_len();
         if self.waiting.len() >= MAX_WAITING || self.bytes + bytes > MAX_WAITING_BYTES {
@@ -98,7 +97,7 @@ impl Queue {
         let ticket = self.next_ticket;
         self.next_ticket += 1;
         self.bytes += bytes;
-        self.waiting.push_back(Waiting { ticket, leader, request, bytes, timeout, answer });
+        self.waiting.push_back(QueuedCommand { ticket, leader, request, bytes, timeout, answer });
         Some(ticket)
     }
 
@@ -113,8 +112,8 @@ impl Queue {
 
     /// Returns the commands for the next call: those at the front of the queue with the same
     /// leader. Drops commands whose caller no longer waits.
-    fn take(&mut self) -> Vec<Waiting> {
-        let mut batch: Vec<Waiting> = Vec::new();
+    fn take(&mut self) -> Vec<QueuedCommand> {
+        let mut batch: Vec<QueuedCommand> = Vec::new();
         let mut bytes = 0;
         while let Some(next) = self.waiting.front() {
             let is_full = bytes + next.bytes > MAX_BATCH_BYTES || batch.len() >= MAX_BATCH;
@@ -149,15 +148,15 @@ impl Batches {
         leader: Leader,
         request: ForwardRequest,
         timeout: Duration,
-    ) -> Told {
+    ) -> ForwardResult {
         let (answer, mut answered) = oneshot::channel();
         let entered = self.queue.lock().enter(leader, request, timeout, answer);
         let Some(ticket) = entered else { return Err(ForwardError::Busy) };
         self.start_call();
-        let patience = FORWARD_PATIENCE.min(timeout);
-        let told = match time::timeout(patience, &mut answered).await {
+        let time_limit = FORWARD_TIMEOUT.min(timeout);
+        let told = match time::timeout(time_limit, &mut answered).await {
             Err(_) if self.queue.lock().withdraw(ticket) => return Err(ForwardError::Busy),
-            Err(_) => time::timeout(timeout.saturating_sub(patience), answered).await,
+            Err(_) => time::timeout(timeout.saturating_sub(time_limit), answered).await,
             told => told,
         };
         let unknown = |why: &str| Err(ForwardError::Unknown(why.to_owned()));
@@ -198,7 +197,7 @@ impl Batches {
         Some(Turn { queue: Arc::clone(&self.queue), ended: false })
     }
 
-    async fn call(&self, batch: Vec<Waiting>) {
+    async fn call(&self, batch: Vec<QueuedCommand>) {
         let Some(leader) = batch.first().map(|first| first.leader.clone()) else { return };
         // The leader enforces the timeout of each command.
         let timeout = batch.iter().map(|waiting| waiting.timeout).max().unwrap_or_default();
@@ -232,7 +231,7 @@ struct Turn {
 impl Turn {
     /// Returns the next batch. An empty batch releases the permit under the same lock, so that a
     /// command queued later finds it free.
-    fn next(&mut self) -> Vec<Waiting> {
+    fn next(&mut self) -> Vec<QueuedCommand> {
         let mut queue = self.queue.lock();
         let batch = queue.take();
         if batch.is_empty() {
@@ -256,7 +255,7 @@ async fn take_answers(
     response: Response,
     leader: &Leader,
     timeout: Duration,
-    answers: &mut [Option<oneshot::Sender<Told>>],
+    answers: &mut [Option<oneshot::Sender<ForwardResult>>],
 ) -> ForwardError {
     let unknown = |why: String| ForwardError::Unknown(why);
     match response.status() {
@@ -321,7 +320,11 @@ mod tests {
         Leader { id, url: format!("http://{id}"), identity: Identity::default() }
     }
 
-    fn enter(queue: &mut Queue, leader: Leader, bytes: usize) -> (u64, oneshot::Receiver<Told>) {
+    fn enter(
+        queue: &mut Queue,
+        leader: Leader,
+        bytes: usize,
+    ) -> (u64, oneshot::Receiver<ForwardResult>) {
         let (answer, answered) = oneshot::channel();
         let request = ForwardRequest {
             request: Some(Request::Command(Command::default())),
@@ -331,7 +334,7 @@ mod tests {
         (ticket, answered)
     }
 
-    fn tickets(batch: &[Waiting]) -> Vec<u64> {
+    fn tickets(batch: &[QueuedCommand]) -> Vec<u64> {
         batch.iter().map(|waiting| waiting.ticket).collect()
     }
 

@@ -40,7 +40,7 @@ const MAX_FORWARDS: usize = 96;
 const MAX_LEASE_FORWARDS: usize = 32;
 
 /// Maximum time for a request to wait until it can be forwarded.
-pub(super) const FORWARD_PATIENCE: Duration = Duration::from_secs(1);
+pub(super) const FORWARD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Timeout of calls for which the peer has to write: binding an incarnation, or a durable promise.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -205,7 +205,7 @@ impl PeerClient {
         answer(request, None).await
     }
 
-    /// Returns the members that the peer `to` has applied. `promises` is the durable state of this
+    /// Returns the members that the peer `to` has applied. `durable_state` is the durable state of this
     /// member. The peer refuses if it knows that this member has had more on disk.
     ///
     /// # Errors
@@ -214,11 +214,12 @@ impl PeerClient {
         &self,
         url: &str,
         identity: &Identity,
-        promises: &DurableState,
+        durable_state: &DurableState,
         to: u64,
     ) -> Result<Members, CallError> {
         let request = self.http.get(format!("{url}/raft/members")).timeout(QUESTION_TIMEOUT);
-        let request = headers::with_promises(headers::identify(request, identity, to), promises);
+        let request =
+            headers::with_durable_state(headers::identify(request, identity, to), durable_state);
         answer(request, Some(identity.cluster_id)).await
     }
 
@@ -270,7 +271,7 @@ impl PeerClient {
             Some(Request::KeepAlive(_) | Request::TimeToLive(_)) => &self.lease_forwards,
             _ => &self.forwards,
         };
-        let turn = time::timeout(FORWARD_PATIENCE.min(timeout), turns.acquire());
+        let turn = time::timeout(FORWARD_TIMEOUT.min(timeout), turns.acquire());
         let Ok(Ok(_turn)) = turn.await else { return Err(ForwardError::Busy) };
         let body = request.encode_to_vec();
         let request = self.http.post(format!("{url}/raft/forward")).timeout(timeout).body(body);
@@ -327,10 +328,10 @@ async fn versioned_answer<M: prost::Message + Default>(
 /// # Errors
 /// Fails if this member supports none of them, whatever the answer is.
 pub(super) fn understood(response: &Response) -> Result<Versions, CallError> {
-    headers::speaks(response.headers()).map_err(|strangers| CallError::Refused {
+    headers::speaks(response.headers()).map_err(|incompatible_peers| CallError::Refused {
         status: StatusCode::UPGRADE_REQUIRED.as_u16(),
         cluster_id: None,
-        why: strangers.complaint("this member", "the peer"),
+        why: incompatible_peers.complaint("this member", "the peer"),
     })
 }
 
@@ -343,7 +344,7 @@ pub(super) async fn refusal(response: Response, own_cluster: Option<u64>) -> Cal
     match status {
         StatusCode::GONE if is_own => return CallError::Removed,
         StatusCode::PRECONDITION_FAILED if is_own => {
-            if let Ok(Some(known)) = headers::promises(response.headers()) {
+            if let Ok(Some(known)) = headers::durable_state(response.headers()) {
                 return CallError::Outdated(known);
             }
         }

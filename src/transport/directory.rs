@@ -17,12 +17,12 @@ use tokio::sync::watch;
 use crate::{
     config::is_https,
     proto::{Identity, Member, Members},
-    raftlog::{DurableState, Witnessed},
+    raftlog::{DurableState, PeerStates},
 };
 
 /// Maximum number of members known only from peers. It is larger than any cluster, and only limits
 /// the damage by a faulty peer.
-const MAX_VOUCHED: usize = 1024;
+const MAX_UNCONFIRMED: usize = 1024;
 
 /// Result of checking the identity of a sender.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,11 +40,11 @@ pub enum Verdict {
 /// Present members of the cluster. Clones share the same data.
 #[derive(Debug, Clone)]
 pub struct Directory {
-    shared: Arc<Shared>,
+    shared: Arc<DirectoryState>,
 }
 
 #[derive(Debug)]
-struct Shared {
+struct DirectoryState {
     identity: Identity,
     // Needs a lock, because the apply thread and connection tasks change it. Held only while the
     // merged members are built, and never during a wait.
@@ -54,7 +54,7 @@ struct Shared {
     own_url: OnceLock<String>,
     // Needs a lock, because the raft task sets it and connection tasks compare with it. Held for
     // one comparison.
-    word: Mutex<(DurableState, Arc<Witnessed>)>,
+    word: Mutex<(DurableState, Arc<PeerStates>)>,
 }
 
 #[derive(Debug)]
@@ -62,16 +62,16 @@ struct Sources {
     applied: Arc<Members>,
     /// Reports of peers: members that the applied state lacks, and other URLs of members that it
     /// has.
-    vouched: BTreeMap<u64, Member>,
+    unconfirmed: BTreeMap<u64, Member>,
 }
 
 impl Directory {
     /// Returns a directory for the member `identity`, with the members from its applied state.
     pub fn new(identity: Identity, applied: Arc<Members>) -> Self {
         let (merged, _) = watch::channel(Arc::clone(&applied));
-        let sources = Mutex::new(Sources { applied, vouched: BTreeMap::new() });
+        let sources = Mutex::new(Sources { applied, unconfirmed: BTreeMap::new() });
         let (own_url, word) = (OnceLock::new(), Mutex::default());
-        Self { shared: Arc::new(Shared { identity, sources, merged, own_url, word }) }
+        Self { shared: Arc::new(DirectoryState { identity, sources, merged, own_url, word }) }
     }
 
     /// Returns the identity of this member.
@@ -81,12 +81,12 @@ impl Directory {
 
     /// Updates the durable state of this member, and the known durable states of its peers. The
     /// caller does this before it sends any message that depends on the former.
-    pub fn witness(&self, own: DurableState, others: Arc<Witnessed>) {
+    pub fn set_durable_states(&self, own: DurableState, others: Arc<PeerStates>) {
         *self.shared.word.lock() = (own, others);
     }
 
     /// Returns the durable state of this member.
-    pub fn promises(&self) -> DurableState {
+    pub fn durable_state(&self) -> DurableState {
         self.shared.word.lock().0
     }
 
@@ -110,17 +110,17 @@ impl Directory {
         let previous = std::mem::replace(&mut sources.applied, Arc::clone(&applied));
         for member in &previous.members {
             let moved = find(&applied, member.id).is_some_and(|m| m.peer_url != member.peer_url);
-            if moved && !sources.vouched.contains_key(&member.id) {
+            if moved && !sources.unconfirmed.contains_key(&member.id) {
                 sources.remember(member.clone());
             }
         }
-        sources.vouched.retain(|id, vouched| is_news(&applied, *id, &vouched.peer_url));
+        sources.unconfirmed.retain(|id, unconfirmed| is_news(&applied, *id, &unconfirmed.peer_url));
         self.publish(&sources);
     }
 
     /// Adds a known peer's report about members that the applied state lacks, or for which it has
     /// another URL. Ignores members of other clusters and removed members.
-    pub fn vouch(&self, said: Members) {
+    pub fn learn_from_peer(&self, said: Members) {
         if said.cluster_id != self.shared.identity.cluster_id {
             return;
         }
@@ -142,7 +142,7 @@ impl Directory {
         if is_news(&sources.applied, id, peer_url) {
             sources.remember(Member { id, peer_url: peer_url.to_owned(), ..Member::default() });
         } else {
-            sources.vouched.remove(&id);
+            sources.unconfirmed.remove(&id);
         }
     }
 
@@ -188,7 +188,7 @@ impl Directory {
     /// port would get all messages in clear.
     pub fn peer_urls(&self, id: u64) -> Vec<String> {
         let sources = self.shared.sources.lock();
-        let said = [find(&sources.applied, id), sources.vouched.get(&id)];
+        let said = [find(&sources.applied, id), sources.unconfirmed.get(&id)];
         let mut urls: Vec<_> =
             said.into_iter().flatten().map(|member| member.peer_url.clone()).collect();
         if urls.first().is_some_and(|url| is_https(url)) {
@@ -227,14 +227,15 @@ impl Directory {
 
 impl Sources {
     fn remember(&mut self, member: Member) {
-        if self.vouched.len() < MAX_VOUCHED || self.vouched.contains_key(&member.id) {
-            self.vouched.insert(member.id, member);
+        if self.unconfirmed.len() < MAX_UNCONFIRMED || self.unconfirmed.contains_key(&member.id) {
+            self.unconfirmed.insert(member.id, member);
         }
     }
 
     fn merged(&self) -> Members {
         let mut merged = Members::clone(&self.applied);
-        let added = self.vouched.values().filter(|member| find(&self.applied, member.id).is_none());
+        let added =
+            self.unconfirmed.values().filter(|member| find(&self.applied, member.id).is_none());
         merged.members.extend(added.cloned());
         merged.members.sort_by_key(|member| member.id);
         merged
@@ -284,13 +285,14 @@ mod tests {
         let directory = directory();
         let mut follow = directory.subscribe();
         follow.mark_unchanged();
-        directory.vouch(Members {
+        directory.learn_from_peer(Members {
             cluster_id: 8,
             members: vec![member(4, 44)],
             ..members(vec![], vec![])
         });
         assert_eq!(directory.check(4, 44), Verdict::Unknown, "another cluster's member");
-        directory.vouch(members(vec![member(2, 99), member(4, 44), member(9, 1)], vec![]));
+        directory
+            .learn_from_peer(members(vec![member(2, 99), member(4, 44), member(9, 1)], vec![]));
         assert!(follow.has_changed().expect("the directory lives"));
         assert_eq!(directory.check(4, 44), Verdict::Known);
         assert_eq!(directory.peer_url(4).as_deref(), Some("http://h:4"));
@@ -301,7 +303,7 @@ mod tests {
     #[test]
     fn the_applied_state_replaces_what_was_vouched() {
         let directory = directory();
-        directory.vouch(members(vec![member(4, 44), member(5, 55)], vec![]));
+        directory.learn_from_peer(members(vec![member(4, 44), member(5, 55)], vec![]));
         directory.set(Arc::new(members(vec![member(1, 11), member(4, 45)], vec![5, 9])));
         assert_eq!(directory.check(4, 44), Verdict::WrongIncarnation);
         assert_eq!(directory.check(5, 55), Verdict::Removed);

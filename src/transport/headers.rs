@@ -27,7 +27,7 @@ const URL: &str = "x-metastore-url";
 /// Durable state of the sender: term, vote, and index and term of the last entry. On a refusal
 /// because of an older copy, the newer state that the receiver is known to have had. Members of
 /// earlier versions do not send this header.
-const PROMISES: &str = "x-metastore-promises";
+const DURABLE_STATE: &str = "x-metastore-promises";
 
 /// Maximum length of a peer URL in a header, in bytes.
 const MAX_URL_BYTES: usize = 1024;
@@ -37,14 +37,14 @@ const UNSAID: Versions = Versions::new(1, 1);
 
 /// Two members that have no protocol in common.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Strangers {
+pub(super) struct IncompatiblePeers {
     /// Protocols of the other member, as in its header.
     theirs: String,
     /// Whether this member is the one that must be upgraded.
     theirs_is_newer: bool,
 }
 
-impl Strangers {
+impl IncompatiblePeers {
     /// Returns an error message that says which member must be upgraded. `this` and `other` are the
     /// names of the two members from the reader's point of view.
     pub(super) fn complaint(&self, this: &str, other: &str) -> String {
@@ -67,18 +67,18 @@ pub(super) fn spoken() -> HeaderValue {
 ///
 /// # Errors
 /// Fails if this member supports none of them.
-pub(super) fn speaks(headers: &HeaderMap) -> Result<Versions, Strangers> {
+pub(super) fn speaks(headers: &HeaderMap) -> Result<Versions, IncompatiblePeers> {
     let Some(value) = headers.get(SPEAKS) else { return check(UNSAID, UNSAID.to_string()) };
     let text = value.to_str().unwrap_or_default();
     // An unknown syntax can only come from a newer version.
-    let unheard = || Strangers { theirs: format!("{value:?}"), theirs_is_newer: true };
+    let unheard = || IncompatiblePeers { theirs: format!("{value:?}"), theirs_is_newer: true };
     check(Versions::parse(text).ok_or_else(unheard)?, text.to_owned())
 }
 
-fn check(theirs: Versions, text: String) -> Result<Versions, Strangers> {
+fn check(theirs: Versions, text: String) -> Result<Versions, IncompatiblePeers> {
     let theirs_is_newer = theirs.oldest() > PROTOCOL.newest();
     let common = theirs.common(PROTOCOL);
-    common.map(|_| theirs).ok_or(Strangers { theirs: text, theirs_is_newer })
+    common.map(|_| theirs).ok_or(IncompatiblePeers { theirs: text, theirs_is_newer })
 }
 
 /// Sender and intended receiver of a request.
@@ -89,7 +89,7 @@ pub(super) struct Caller {
     pub(super) incarnation: u64,
     pub(super) to: u64,
     pub(super) url: Option<String>,
-    pub(super) promises: Option<DurableState>,
+    pub(super) durable_state: Option<DurableState>,
 }
 
 impl Caller {
@@ -107,14 +107,14 @@ impl Caller {
             incarnation: number(headers, INCARNATION)?,
             to: number(headers, TO)?,
             url,
-            promises: promises(headers)?,
+            durable_state: durable_state(headers)?,
         })
     }
 }
 
 /// Returns the durable state from the headers, if there is one.
-pub(super) fn promises(headers: &HeaderMap) -> Result<Option<DurableState>, String> {
-    let Some(value) = headers.get(PROMISES) else { return Ok(None) };
+pub(super) fn durable_state(headers: &HeaderMap) -> Result<Option<DurableState>, String> {
+    let Some(value) = headers.get(DURABLE_STATE) else { return Ok(None) };
     let parse = |text: &str| {
         let numbers = text.split(' ').map(|number| number.parse().ok());
         let numbers: Vec<u64> = numbers.collect::<Option<_>>()?;
@@ -122,14 +122,14 @@ pub(super) fn promises(headers: &HeaderMap) -> Result<Option<DurableState>, Stri
         let last = LogPosition { index, term: last_term };
         (numbers.len() == 4).then_some(DurableState { term, vote, last })
     };
-    let promises = value.to_str().ok().and_then(parse);
-    promises.map(Some).ok_or_else(|| format!("the header {PROMISES} is not four numbers"))
+    let durable_state = value.to_str().ok().and_then(parse);
+    durable_state.map(Some).ok_or_else(|| format!("the header {DURABLE_STATE} is not four numbers"))
 }
 
 /// Returns the name and the value of the header with the durable state.
-pub(super) fn promises_header(promises: &DurableState) -> (&'static str, String) {
-    let DurableState { term, vote, last } = promises;
-    (PROMISES, format!("{term} {vote} {} {}", last.index, last.term))
+pub(super) fn durable_state_header(durable_state: &DurableState) -> (&'static str, String) {
+    let DurableState { term, vote, last } = durable_state;
+    (DURABLE_STATE, format!("{term} {vote} {} {}", last.index, last.term))
 }
 
 /// Returns the value of a header with a positive decimal number.
@@ -154,8 +154,11 @@ pub(super) fn identify(request: RequestBuilder, identity: &Identity, to: u64) ->
 }
 
 /// Adds the header with the sender's durable state.
-pub(super) fn with_promises(request: RequestBuilder, promises: &DurableState) -> RequestBuilder {
-    let (name, value) = promises_header(promises);
+pub(super) fn with_durable_state(
+    request: RequestBuilder,
+    durable_state: &DurableState,
+) -> RequestBuilder {
+    let (name, value) = durable_state_header(durable_state);
     request.header(name, value)
 }
 
@@ -211,8 +214,14 @@ mod tests {
 
     #[test]
     fn each_header_is_required_and_must_be_a_positive_number() {
-        let caller =
-            Caller { cluster_id: 7, from: 1, incarnation: 9, to: 2, url: None, promises: None };
+        let caller = Caller {
+            cluster_id: 7,
+            from: 1,
+            incarnation: 9,
+            to: 2,
+            url: None,
+            durable_state: None,
+        };
         assert_eq!(Caller::parse(&complete()), Ok(caller));
         for name in [CLUSTER, FROM, INCARNATION, TO] {
             let mut headers = complete();
@@ -241,10 +250,10 @@ mod tests {
     #[test]
     fn the_durable_state_header_is_four_numbers_or_absent() {
         let said = DurableState { term: 7, vote: 0, last: LogPosition { index: 41, term: 6 } };
-        let (name, value) = promises_header(&said);
+        let (name, value) = durable_state_header(&said);
         let mut headers = complete();
         headers.insert(name, HeaderValue::from_str(&value).expect("a legal header value"));
-        assert_eq!(Caller::parse(&headers).expect("complete headers").promises, Some(said));
+        assert_eq!(Caller::parse(&headers).expect("complete headers").durable_state, Some(said));
         for bad in ["", "7 0 41", "7 0 41 6 1", "7 0 41 x", "7  41 6", "-7 0 41 6"] {
             headers.insert(name, HeaderValue::from_static(bad));
             assert!(Caller::parse(&headers).is_err_and(|why| why.contains(name)), "{bad:?}");

@@ -63,14 +63,14 @@ impl std::error::Error for Refused {}
 #[derive(Debug, Clone)]
 pub struct Inbox {
     sender: UnboundedSender<Queued>,
-    waiting: Arc<Waiting>,
+    waiting: Arc<Queues>,
 }
 
 /// Receiving side of the queue, for the raft task.
 #[derive(Debug)]
 pub struct Mailbox {
     receiver: UnboundedReceiver<Queued>,
-    waiting: Arc<Waiting>,
+    waiting: Arc<Queues>,
 }
 
 #[derive(Debug)]
@@ -88,7 +88,7 @@ enum Charge {
 }
 
 #[derive(Debug, Default)]
-struct Waiting {
+struct Queues {
     peer_bytes: AtomicUsize,
     requests: AtomicUsize,
     request_bytes: AtomicUsize,
@@ -97,7 +97,7 @@ struct Waiting {
 /// Creates a queue and returns its two ends.
 pub fn channel() -> (Inbox, Mailbox) {
     let (sender, receiver) = mpsc::unbounded_channel();
-    let waiting = Arc::new(Waiting::default());
+    let waiting = Arc::new(Queues::default());
     (Inbox { sender, waiting: Arc::clone(&waiting) }, Mailbox { receiver, waiting })
 }
 
@@ -170,7 +170,7 @@ impl Mailbox {
     }
 }
 
-impl Waiting {
+impl Queues {
     fn release(&self, charge: Charge) {
         match charge {
             Charge::Nothing => {}

@@ -53,12 +53,12 @@ const FAREWELL: Duration = Duration::from_secs(1);
 
 /// Kind of messages that a stream carries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) enum Kind {
+pub(super) enum StreamKind {
     Messages,
     Appends,
 }
 
-impl Kind {
+impl StreamKind {
     pub(super) const fn path(self) -> &'static str {
         match self {
             Self::Messages => "/raft/stream/messages",
@@ -70,10 +70,10 @@ impl Kind {
 /// Queues to all peers. Clones share the same queues.
 #[derive(Clone)]
 pub struct Outboxes {
-    shared: Arc<Shared>,
+    shared: Arc<OutboxState>,
 }
 
-struct Shared {
+struct OutboxState {
     // Needs a lock, because one task adds and removes peers while the raft task looks them up. Held
     // only for that.
     peers: RwLock<HashMap<u64, Peer>>,
@@ -102,7 +102,7 @@ impl Outboxes {
         logger: Logger,
     ) -> Self {
         let context = Context { directory, inbox, client, timing, on_dismissed, shutdown, logger };
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(OutboxState {
             peers: RwLock::default(),
             context: Arc::new(context),
             strays: Throttle::new(timing.heartbeat),
@@ -132,7 +132,7 @@ impl Outboxes {
     }
 }
 
-async fn follow(shared: Arc<Shared>) {
+async fn follow(shared: Arc<OutboxState>) {
     let mut members = shared.context.directory.subscribe();
     let shutdown = shared.context.shutdown.clone();
     shutdown
@@ -149,7 +149,7 @@ async fn follow(shared: Arc<Shared>) {
     shared.peers.write().clear();
 }
 
-impl Shared {
+impl OutboxState {
     /// Starts streams to new members, and stops the streams to removed ones.
     fn match_members(&self, runtime: &Handle) {
         let present = self.context.directory.peers();
@@ -189,8 +189,8 @@ impl Shared {
             runtime.spawn(async move { stop.run_until_cancelled_owned(lane.run()).await });
             queue
         };
-        let messages = start_lane(Kind::Messages, MAX_SMALL_BYTES);
-        let appends = start_lane(Kind::Appends, MAX_APPEND_BYTES);
+        let messages = start_lane(StreamKind::Messages, MAX_SMALL_BYTES);
+        let appends = start_lane(StreamKind::Appends, MAX_APPEND_BYTES);
         Peer { messages, appends, losses, stop }
     }
 }
@@ -218,7 +218,7 @@ struct Queue {
 }
 
 /// Receiving side of a stream's queue.
-pub(super) struct Waiting {
+pub(super) struct OutboxReceiver {
     receiver: mpsc::Receiver<Queued>,
     bytes: Arc<AtomicUsize>,
 }
@@ -228,10 +228,10 @@ struct Queued {
     size: usize,
 }
 
-fn queue(max_bytes: usize) -> (Queue, Waiting) {
+fn queue(max_bytes: usize) -> (Queue, OutboxReceiver) {
     let (sender, receiver) = mpsc::channel(MAX_QUEUED);
     let bytes = Arc::new(AtomicUsize::new(0));
-    (Queue { sender, bytes: Arc::clone(&bytes), max_bytes }, Waiting { receiver, bytes })
+    (Queue { sender, bytes: Arc::clone(&bytes), max_bytes }, OutboxReceiver { receiver, bytes })
 }
 
 impl Queue {
@@ -251,7 +251,7 @@ impl Queue {
     }
 }
 
-impl Waiting {
+impl OutboxReceiver {
     /// Waits for the next message. Returns `None` once the peer is removed and the queue is empty.
     pub(super) async fn next(&mut self) -> Option<Message> {
         let queued = self.receiver.recv().await?;

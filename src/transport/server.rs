@@ -37,8 +37,8 @@ use super::{
     client::{CallError, PeerClient},
     directory::{Directory, Verdict},
     frame::{self, FrameReader, MAX_FRAME_BYTES},
-    headers::{self, CLUSTER, Caller, promises_header},
-    outbox::Kind,
+    headers::{self, CLUSTER, Caller, durable_state_header},
+    outbox::StreamKind,
     snapshot,
 };
 use crate::{
@@ -85,15 +85,15 @@ pub fn router(service: Arc<dyn PeerService>, client: PeerClient, options: Server
         options,
         streams: Mutex::default(),
         receiving: Arc::new(Semaphore::new(1)),
-        strangers: Throttle::new(LOG_INTERVAL),
+        incompatible_peers: Throttle::new(LOG_INTERVAL),
         joining: Semaphore::new(MAX_JOINS),
         refusals: Throttle::new(LOG_INTERVAL),
         malformed: Throttle::new(LOG_INTERVAL),
         refreshes: Throttle::new(REFRESH_INTERVAL),
     });
     Router::new()
-        .route(Kind::Messages.path(), post(messages))
-        .route(Kind::Appends.path(), post(appends))
+        .route(StreamKind::Messages.path(), post(messages))
+        .route(StreamKind::Appends.path(), post(appends))
         .route(snapshot::PATH, post(receive_snapshot))
         .route("/raft/forward", post(forward))
         .route(batches::PATH, post(forward_batch))
@@ -111,16 +111,16 @@ struct Server {
     options: ServerOptions,
     // Needs a lock, because each stream has a task. Held for one lookup. A newer stream of a member
     // ends the older one, so each member has at most one of each kind.
-    streams: Mutex<HashMap<(u64, Kind), CancellationToken>>,
+    streams: Mutex<HashMap<(u64, StreamKind), CancellationToken>>,
     receiving: Arc<Semaphore>,
-    strangers: Throttle,
+    incompatible_peers: Throttle,
     joining: Semaphore,
     refusals: Throttle,
     malformed: Throttle,
     refreshes: Throttle,
 }
 
-type Shared = State<Arc<Server>>;
+type ServerState = State<Arc<Server>>;
 
 /// Answer that refuses a request.
 #[derive(Debug)]
@@ -142,14 +142,14 @@ impl Refusal {
 impl IntoResponse for Refusal {
     fn into_response(self) -> Response {
         let cluster = self.cluster_id.map(|id| AppendHeaders([(CLUSTER, id.to_string())]));
-        let known = self.known.map(|known| AppendHeaders([promises_header(&known)]));
+        let known = self.known.map(|known| AppendHeaders([durable_state_header(&known)]));
         (self.status, cluster, known, format!("{}\n", self.why)).into_response()
     }
 }
 
 /// Checks the protocols of both sides before anything else. A request in an unsupported protocol is
 /// refused without being parsed.
-async fn introduce(State(server): Shared, request: Request, next: Next) -> Response {
+async fn introduce(State(server): ServerState, request: Request, next: Next) -> Response {
     // Browsers send this header with every request of a page that could change something (Fetch,
     // section 3.2). Members never send it.
     if request.headers().contains_key(header::ORIGIN) {
@@ -158,13 +158,13 @@ async fn introduce(State(server): Shared, request: Request, next: Next) -> Respo
     }
     let mut response = match headers::speaks(request.headers()) {
         Ok(_) => next.run(request).await,
-        Err(strangers) => {
-            if server.strangers.pass() {
+        Err(incompatible_peers) => {
+            if server.incompatible_peers.pass() {
                 let from = headers::number(request.headers(), headers::FROM).unwrap_or_default();
                 warn!(server.options.logger, "peer request refused: {}",
-                    strangers.complaint("this member", "the peer"); "peer" => from);
+                    incompatible_peers.complaint("this member", "the peer"); "peer" => from);
             }
-            let why = strangers.complaint("the peer", "this member");
+            let why = incompatible_peers.complaint("the peer", "this member");
             Refusal::new(StatusCode::UPGRADE_REQUIRED, why).into_response()
         }
     };
@@ -172,15 +172,18 @@ async fn introduce(State(server): Shared, request: Request, next: Next) -> Respo
     response
 }
 
-async fn messages(State(server): Shared, request: Request) -> Result<Response, Refusal> {
-    server.open_stream(Kind::Messages, request)
+async fn messages(State(server): ServerState, request: Request) -> Result<Response, Refusal> {
+    server.open_stream(StreamKind::Messages, request)
 }
 
-async fn appends(State(server): Shared, request: Request) -> Result<Response, Refusal> {
-    server.open_stream(Kind::Appends, request)
+async fn appends(State(server): ServerState, request: Request) -> Result<Response, Refusal> {
+    server.open_stream(StreamKind::Appends, request)
 }
 
-async fn receive_snapshot(State(server): Shared, request: Request) -> Result<Response, Refusal> {
+async fn receive_snapshot(
+    State(server): ServerState,
+    request: Request,
+) -> Result<Response, Refusal> {
     let (caller, joined) = server.admit(request.headers())?;
     let Ok(turn) = Arc::clone(&server.receiving).try_acquire_owned() else {
         let why = "another snapshot is being received";
@@ -217,14 +220,14 @@ async fn receive_snapshot(State(server): Shared, request: Request) -> Result<Res
     })
 }
 
-async fn forward(State(server): Shared, request: Request) -> Result<Response, Refusal> {
+async fn forward(State(server): ServerState, request: Request) -> Result<Response, Refusal> {
     let (caller, _) = server.admit(request.headers())?;
     let request: ForwardRequest = decode(request, MAX_FORWARD_BYTES).await?;
     Ok(encode(&server.service.forward(caller.from, request).await))
 }
 
 /// Answers each command of a batch as soon as it can.
-async fn forward_batch(State(server): Shared, request: Request) -> Result<Response, Refusal> {
+async fn forward_batch(State(server): ServerState, request: Request) -> Result<Response, Refusal> {
     let (Caller { from, .. }, _) = server.admit(request.headers())?;
     let ForwardBatch { requests } = decode(request, MAX_FORWARD_BYTES).await?;
     if requests.len() > batches::MAX_BATCH {
@@ -242,7 +245,7 @@ async fn forward_batch(State(server): Shared, request: Request) -> Result<Respon
     Ok(Body::from_stream(pieces.map(Ok::<_, Infallible>)).into_response())
 }
 
-async fn join(State(server): Shared, request: Request) -> Result<Response, Refusal> {
+async fn join(State(server): ServerState, request: Request) -> Result<Response, Refusal> {
     let Ok(_turn) = server.joining.try_acquire() else {
         let why = "too many members are joining at once";
         return Err(Refusal::new(StatusCode::SERVICE_UNAVAILABLE, why));
@@ -255,13 +258,13 @@ async fn join(State(server): Shared, request: Request) -> Result<Response, Refus
     Ok(encode(&server.service.join(request).await))
 }
 
-async fn founding(State(server): Shared) -> Response {
+async fn founding(State(server): ServerState) -> Response {
     encode(&server.service.hello())
 }
 
 /// Gives the same answer as [`founding`], once the promise is on disk. Members of earlier versions
 /// do not support this call and the next one. They answer 405 and 404.
-async fn decline(State(server): Shared, request: Request) -> Result<Response, Refusal> {
+async fn decline(State(server): ServerState, request: Request) -> Result<Response, Refusal> {
     let Ok(_turn) = server.joining.try_acquire() else {
         let why = "too many founders are asking at once";
         return Err(Refusal::new(StatusCode::SERVICE_UNAVAILABLE, why));
@@ -274,11 +277,11 @@ async fn decline(State(server): Shared, request: Request) -> Result<Response, Re
     }
 }
 
-async fn founders(State(server): Shared) -> Response {
+async fn founders(State(server): ServerState) -> Response {
     encode(&server.service.founders())
 }
 
-async fn members(State(server): Shared, headers: HeaderMap) -> Result<Response, Refusal> {
+async fn members(State(server): ServerState, headers: HeaderMap) -> Result<Response, Refusal> {
     let (_, joined) = server.admit(&headers)?;
     Ok(encode(&*joined.directory.applied()))
 }
@@ -342,7 +345,7 @@ impl Server {
                 return forbidden(why);
             }
         }
-        if let Some(present) = &caller.promises
+        if let Some(present) = &caller.durable_state
             && let Some(known) = directory.outdated(from, present)
         {
             let why = format!(
@@ -367,9 +370,9 @@ impl Server {
         for (id, url) in directory.peers() {
             let (server, directory) = (Arc::clone(self), directory.clone());
             tokio::spawn(async move {
-                let (identity, promises) = (directory.identity(), directory.promises());
-                match server.client.members(&url, identity, &promises, id).await {
-                    Ok(said) => directory.vouch(said),
+                let (identity, durable_state) = (directory.identity(), directory.durable_state());
+                match server.client.members(&url, identity, &durable_state, id).await {
+                    Ok(said) => directory.learn_from_peer(said),
                     Err(CallError::Removed) => server.service.dismissed(Dismissal::Removed),
                     // The streams to this peer will get the same report.
                     Err(error) => {
@@ -383,7 +386,11 @@ impl Server {
 
     /// Accepts a stream of messages. Answers at once, and then sends one byte per heartbeat
     /// interval while the stream is being read.
-    fn open_stream(self: &Arc<Self>, kind: Kind, request: Request) -> Result<Response, Refusal> {
+    fn open_stream(
+        self: &Arc<Self>,
+        kind: StreamKind,
+        request: Request,
+    ) -> Result<Response, Refusal> {
         let (caller, joined) = self.admit(request.headers())?;
         let end = self.options.shutdown.child_token();
         if let Some(older) = self.streams.lock().insert((caller.from, kind), end.clone()) {

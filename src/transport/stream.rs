@@ -19,7 +19,7 @@ use super::{
     directory::Directory,
     frame, headers,
     inbox::Inbox,
-    outbox::{Kind, Losses, Waiting},
+    outbox::{Losses, OutboxReceiver, StreamKind},
 };
 use crate::{net::throttle::LOG_INTERVAL, proto::Members, replica::Event};
 
@@ -57,8 +57,8 @@ pub(super) struct Context {
 /// Stream to one peer, across all its connections.
 pub(super) struct Lane {
     peer: u64,
-    kind: Kind,
-    waiting: Waiting,
+    kind: StreamKind,
+    waiting: OutboxReceiver,
     losses: Arc<Losses>,
     context: Arc<Context>,
     members: watch::Receiver<Arc<Members>>,
@@ -78,8 +78,8 @@ enum Ended {
 impl Lane {
     pub(super) fn new(
         peer: u64,
-        kind: Kind,
-        waiting: Waiting,
+        kind: StreamKind,
+        waiting: OutboxReceiver,
         losses: Arc<Losses>,
         context: Arc<Context>,
     ) -> Self {
@@ -139,7 +139,7 @@ impl Lane {
         let identity = context.directory.identity();
         let request = context.client.stream(url, self.kind.path(), identity, self.peer);
         let own_url = context.directory.own_url();
-        let request = headers::with_promises(request, &context.directory.promises());
+        let request = headers::with_durable_state(request, &context.directory.durable_state());
         let request = headers::with_url(request, own_url).body(Body::wrap_stream(batches));
         let exchange = async {
             let response = request.send().await.map_err(|error| client::call_error(&error))?;
@@ -242,7 +242,7 @@ impl Lane {
                 // The peer has compared the durable state that the request reported. This member
                 // may have stored more since then, and the peer may know of that. So the report
                 // counts only if the present state is behind, too.
-                let present = self.context.directory.promises();
+                let present = self.context.directory.durable_state();
                 if present.are_behind(known) {
                     let (peer, known) = (self.peer, *known);
                     (self.context.on_dismissed)(Dismissal::Outdated { peer, present, known });

@@ -14,7 +14,7 @@ use super::{
     event::events_of,
     index::{Index, Watches},
     matches::{Matches, runs},
-    recent::Recent,
+    recent::RecentBatches,
     stream::{State, Stream, Watch},
 };
 use crate::machine::Changes;
@@ -37,7 +37,7 @@ pub struct Hub {
     pub(super) index: Index,
     /// The watches that are behind, unless they are parked.
     pub(super) backlog: Backlog,
-    pub(super) recent: Recent,
+    pub(super) recent: RecentBatches,
     /// Streams that requested progress and have not been answered.
     pub(super) asking: BTreeSet<u64>,
     /// Watches with progress notifications, by the tick at which the next one may be due.
@@ -63,7 +63,7 @@ impl Hub {
             streams: BTreeMap::new(),
             index: Index::default(),
             backlog: Backlog::default(),
-            recent: Recent::default(),
+            recent: RecentBatches::default(),
             asking: BTreeSet::new(),
             due: BTreeSet::new(),
             queued_bytes: 0,
@@ -208,7 +208,7 @@ impl Hub {
             if self.index.is_empty() {
                 return;
             }
-            let mut wanting = Wanting::new(&self.streams, &self.index, State::Synced);
+            let mut wanting = WatchMatcher::new(&self.streams, &self.index, State::Synced);
             let matches = Matches::new(run, |event, found| wanting.find(event, found));
             self.work += wanting.work;
             for (id, events) in matches.each() {
@@ -300,7 +300,7 @@ impl Hub {
             }
         }
         for run in runs(events, self.options.notice_bytes) {
-            let mut wanting = Wanting::new(&self.streams, &index, State::Behind);
+            let mut wanting = WatchMatcher::new(&self.streams, &index, State::Behind);
             let matches = Matches::new(run, |event, found| wanting.find(event, found));
             self.work += wanting.work;
             for (id, events) in matches.each() {
@@ -484,7 +484,7 @@ impl Hub {
 }
 
 /// Finds the watches in an index that want an event and are in a given state.
-struct Wanting<'a> {
+struct WatchMatcher<'a> {
     streams: &'a BTreeMap<u64, Stream>,
     index: &'a Index,
     state: State,
@@ -502,7 +502,7 @@ struct Wanting<'a> {
     work: u64,
 }
 
-impl<'a> Wanting<'a> {
+impl<'a> WatchMatcher<'a> {
     fn new(streams: &'a BTreeMap<u64, Stream>, index: &'a Index, state: State) -> Self {
         let (lists, watches, next_lists) = Default::default();
         let (all_from, all_wanted, work) = (Some(0), false, 0);

@@ -7,12 +7,12 @@ use super::{Event, matches::weight};
 /// Buffer of the newest events, kept while the hub reads the events before them. It has no gaps and
 /// reaches up to the store's revision as the hub knows it, or it is empty.
 #[derive(Debug, Default)]
-pub(super) struct Recent {
+pub(super) struct RecentBatches {
     events: Vec<Arc<Event>>,
     bytes: usize,
 }
 
-impl Recent {
+impl RecentBatches {
     /// Appends events. Clears the buffer if it exceeds `max_bytes`.
     pub fn push(&mut self, events: Vec<Arc<Event>>, max_bytes: usize) {
         self.bytes += weight(&events);

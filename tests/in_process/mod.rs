@@ -94,7 +94,7 @@ impl Member {
         let url = format!("http://{}", socket.local_addr().expect("it is bound"));
         let stop = CancellationToken::new();
         let (places, timeouts) =
-            (listener::Places::allowed().clients, listener::Timeouts::default());
+            (listener::ConnectionLimits::allowed().clients, listener::Timeouts::default());
         let serving = listener::serve(socket, api, places, timeouts, stop.clone(), logger);
         drop(serving.expect("a listener"));
         let endpoint = Endpoint::from_shared(url.clone()).expect("a URL");

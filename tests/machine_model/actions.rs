@@ -38,7 +38,7 @@ pub enum Action {
     /// Makes the applied state durable.
     Flush,
     /// Relocates about this many bytes of records out of compacted changes.
-    Settle(usize),
+    Relocate(usize),
     /// Drops obsolete history from the disk.
     Forget,
     /// Stops the process cleanly and starts it again.
@@ -363,7 +363,7 @@ pub fn any_action() -> impl Strategy<Value = Action> {
         1 => Just(Action::EnableAuth),
         1 => (1..=PROTOCOL.newest()).prop_map(Action::NewTerm),
         1 => Just(Action::Flush),
-        2 => (0..5_000_usize).prop_map(Action::Settle),
+        2 => (0..5_000_usize).prop_map(Action::Relocate),
         3 => Just(Action::Forget),
         1 => Just(Action::Restart),
         1 => Just(Action::Crash),

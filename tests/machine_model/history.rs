@@ -91,7 +91,7 @@ impl<S: Store> History<S> {
                 self.spoken = *spoken;
             }
             Action::Flush => self.machine.flush().unwrap(),
-            Action::Settle(bytes) => drop(self.machine.settle(*bytes).unwrap()),
+            Action::Relocate(bytes) => drop(self.machine.relocate(*bytes).unwrap()),
             Action::Forget => self.store().forget(),
             Action::Restart => self.reopen(S::restart)?,
             Action::Crash => self.reopen(S::crash)?,

@@ -42,7 +42,7 @@ use std::{
 use metastore::{
     mutants::{Mutant, VARIABLE},
     proto::{Identity, LogPosition, Member, Members},
-    raftlog::{DurableState, Witnessed},
+    raftlog::{DurableState, PeerStates},
     transport::{Directory, Verdict},
 };
 use nix::{
@@ -72,7 +72,7 @@ enum Check {
     ReplicaScripts,
     Directory,
     Comparison,
-    Accused,
+    MarkedCorrupt,
     OwnWrites,
     Users,
     PeerCertificate,
@@ -86,7 +86,7 @@ impl Check {
         Self::ReplicaScripts,
         Self::Directory,
         Self::Comparison,
-        Self::Accused,
+        Self::MarkedCorrupt,
         Self::OwnWrites,
         Self::Users,
         Self::PeerCertificate,
@@ -101,7 +101,7 @@ impl Check {
             Self::ReplicaScripts => "replica_scripts::",
             Self::Directory => "a_peer_that_lost_data_is_rejected",
             Self::Comparison => "comparison::",
-            Self::Accused => "corruption_alarm::",
+            Self::MarkedCorrupt => "corruption_alarm::",
             Self::OwnWrites => "own_writes::",
             Self::Users => "users::",
             Self::PeerCertificate => "peer_certificate::",
@@ -116,7 +116,7 @@ impl Check {
             Self::ReplicaScripts => "replica_scripts",
             Self::Directory => "directory",
             Self::Comparison => "comparison",
-            Self::Accused => "accused",
+            Self::MarkedCorrupt => "accused",
             Self::OwnWrites => "own_writes",
             Self::Users => "users",
             Self::PeerCertificate => "peer_certificate",
@@ -152,8 +152,8 @@ impl Check {
             | Mutant::ForgetWhatWasHeard
             | Mutant::ProposeUnknown
             | Mutant::NoFlowControl => Self::ReplicaScripts,
-            Mutant::AccuseWithoutMajority => Self::Comparison,
-            Mutant::ServeDespiteCorruption => Self::Accused,
+            Mutant::CorruptWithoutMajority => Self::Comparison,
+            Mutant::ServeDespiteCorruption => Self::MarkedCorrupt,
             Mutant::AnswerBeforeApplied => Self::OwnWrites,
             Mutant::WatchUnchecked | Mutant::TokenSurvivesPassword => Self::Users,
             Mutant::AdmitAnonymousPeer => Self::PeerCertificate,
@@ -221,17 +221,17 @@ fn a_peer_that_lost_data_is_rejected() {
     // A peer that comes back with an older durable state is rejected, too.
     let had = |term, index| DurableState { term, vote: 2, last: LogPosition { index, term } };
     let heard = members_promise(2, &had(3, 9));
-    directory.witness(DurableState::default(), Arc::new(heard));
+    directory.set_durable_states(DurableState::default(), Arc::new(heard));
     assert_eq!(directory.outdated(2, &had(3, 9)), None);
     for older in [had(2, 9), had(3, 8)] {
         assert_eq!(directory.outdated(2, &older), Some(had(3, 9)));
     }
 }
 
-fn members_promise(member: u64, promises: &DurableState) -> Witnessed {
-    let mut witnessed = Witnessed::default();
-    witnessed.learn(member, promises);
-    witnessed
+fn members_promise(member: u64, durable_state: &DurableState) -> PeerStates {
+    let mut peer_states = PeerStates::default();
+    peer_states.learn(member, durable_state);
+    peer_states
 }
 
 /// Runs all checks, as many at a time as there are cores, and prints each result. Returns the runs

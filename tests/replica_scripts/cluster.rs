@@ -220,7 +220,7 @@ impl Cluster {
         for _ in 0..PATIENCE {
             self.handle(id, Event::Tick)?;
             // The replica may first have to store the durable states that peers reported.
-            let is_news = |persist: &Persist| persist.witnessed.is_some() && persist.bytes() == 0;
+            let is_news = |persist: &Persist| persist.peer_states.is_some() && persist.bytes() == 0;
             if self.process(id)?.persists.iter().all(is_news) {
                 self.persist(id, usize::MAX)?;
             }

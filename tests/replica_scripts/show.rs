@@ -135,7 +135,7 @@ fn persist(persist: &Persist) -> String {
         parts.push(format!("compact to {}", position(at)));
     }
     // Durable states of peers are not shown if they are written along with other data.
-    if persist.witnessed.is_some() && parts.is_empty() {
+    if persist.peer_states.is_some() && parts.is_empty() {
         parts.push("what was heard".into());
     }
     if !persist.sync {

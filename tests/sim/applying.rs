@@ -35,7 +35,7 @@ const KEPT_SNAPSHOTS: usize = 3;
 const POINT_FROM: [usize; 3] = [usize::MAX, 0, 30];
 
 /// Number of bytes of referenced records that are relocated after each batch: a few records.
-const SETTLED_AT_ONCE: usize = 1_000;
+const RELOCATED_AT_ONCE: usize = 1_000;
 
 /// Number of keys that a member deletes in one write. Members split range deletions differently and
 /// must reach the same state.
@@ -231,7 +231,7 @@ impl Node {
                 let revision = page.header.map_or(0, |header| header.revision.cast_unsigned());
                 check_keys(sim, self.id, revision, &page.kvs);
             }
-            process.machine.settle(SETTLED_AT_ONCE)?;
+            process.machine.relocate(RELOCATED_AT_ONCE)?;
             if sim.dice.permille(60) {
                 process.machine.engine().forget();
             }

@@ -20,7 +20,7 @@ struct Life {
     /// The lease must not expire before this time.
     promised: Time,
     /// In this term, the lease must not expire before this time.
-    promised_by: (u64, Time),
+    durable_state_of: (u64, Time),
     /// When the lease ended, and whether it expired.
     died: Option<(Time, bool)>,
 }
@@ -38,7 +38,7 @@ pub struct Lives(BTreeMap<i64, Vec<Life>>);
 impl Lives {
     pub fn begin(&mut self, now: Time, id: i64, ttl_s: i64) {
         let promised = now + shortest(ttl_s);
-        let life = Life { born: now, ttl_s, promised, promised_by: (0, 0), died: None };
+        let life = Life { born: now, ttl_s, promised, durable_state_of: (0, 0), died: None };
         self.0.entry(id).or_default().push(life);
     }
 
@@ -48,7 +48,7 @@ impl Lives {
         let life = life.expect("what ends has begun");
         if let Some(term) = expired {
             assert!(now >= life.promised, "lease {id} expired early, at {now}: {life:?}");
-            let (promised_in, until) = life.promised_by;
+            let (promised_in, until) = life.durable_state_of;
             assert!(
                 promised_in != term || now >= until,
                 "lease {id} expired early in term {term}, at {now}: {life:?}"
@@ -80,7 +80,7 @@ impl Lives {
         let until = arrived + shortest(life.ttl_s);
         life.promised = life.promised.max(until);
         let ticks = life.ttl_s.unsigned_abs() * (SECOND / TICK);
-        life.promised_by = (term, now + ticks * tick);
+        life.durable_state_of = (term, now + ticks * tick);
         if let Some((died, true)) = life.died
             && !granted_since
         {

@@ -57,7 +57,7 @@ pub struct Changes {
     /// Members of the cluster once the current change is complete.
     pub members: BTreeSet<u64>,
     /// Learners that are not promoted automatically.
-    pub standing_learners: BTreeSet<u64>,
+    pub permanent_learners: BTreeSet<u64>,
 }
 
 impl Changes {
@@ -68,7 +68,7 @@ impl Changes {
             last_ticket: 0,
             last_id: founders,
             members: (1..=founders).collect(),
-            standing_learners: BTreeSet::new(),
+            permanent_learners: BTreeSet::new(),
         }
     }
 
@@ -226,7 +226,7 @@ impl World {
     /// Removes a member that is lost for good and adds a new one.
     pub fn replace(&mut self, id: u64) {
         self.changes.members.remove(&id);
-        self.changes.standing_learners.remove(&id);
+        self.changes.permanent_learners.remove(&id);
         self.changes.change = Change::Remove { id, replace: true };
         self.membership_step();
     }
@@ -276,7 +276,7 @@ impl World {
             self.sim.tally.add("removals of the leader", u64::from(victim.is_some()));
             let id = victim.unwrap_or_else(|| self.sim.dice.pick(&ids));
             self.changes.members.remove(&id);
-            self.changes.standing_learners.remove(&id);
+            self.changes.permanent_learners.remove(&id);
             self.changes.change = Change::Remove { id, replace: false };
             self.membership_step();
         } else {
@@ -388,7 +388,7 @@ impl World {
                         Change::Promote { id }
                     };
                 }
-                self.changes.standing_learners.insert(id);
+                self.changes.permanent_learners.insert(id);
                 Change::None
             }
             Change::Promote { .. } => {

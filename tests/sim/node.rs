@@ -228,8 +228,8 @@ impl Node {
     }
 
     /// Returns the durable state that other members rely on.
-    pub fn promises(&self) -> Option<DurableState> {
-        self.process.as_ref().map(|process| process.replica.promises().0)
+    pub fn durable_state(&self) -> Option<DurableState> {
+        self.process.as_ref().map(|process| process.replica.durable_state().0)
     }
 
     /// Stops the process because its disk failed.

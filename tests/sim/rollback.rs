@@ -17,7 +17,7 @@ impl World {
         }
         let Some(copy) = &self.nodes[&id].copy else { return };
         let recovered = Recovered::read(&copy.raft).unwrap_or_else(|e| panic!("{e}"));
-        let present = recovered.promises();
+        let present = recovered.durable_state();
         let remembers = |peer: &Node| heard(peer, id).is_some_and(|known| lacks(&present, &known));
         if !self.reachable(id).any(remembers) {
             return;
@@ -27,14 +27,14 @@ impl World {
         sim.note("roll back", id, &[recovered.last.index], String::new);
         node.crash(sim);
         node.come_back_older(sim);
-        self.roll_call(id);
+        self.check_rollback(id);
         assert!(self.nodes[&id].removed, "member {id} takes part with an older copy");
         self.replace(id);
     }
 
     /// Checks a starting member against what the others remember of its durable state.
-    pub fn roll_call(&mut self, id: u64) {
-        let Some(present) = self.nodes[&id].promises() else { return };
+    pub fn check_rollback(&mut self, id: u64) {
+        let Some(present) = self.nodes[&id].durable_state() else { return };
         let known = self.reachable(id).find_map(|peer| outdated(peer, id, &present));
         if let Some(known) = known {
             self.refuse(id, &present, &known);
@@ -44,7 +44,7 @@ impl World {
     /// Returns whether the receiver of this message accepts its sender. A connection reports the
     /// member's current durable state, which is never behind that of any message in flight.
     pub fn lets_in(&mut self, message: &Message) -> bool {
-        let present = self.nodes.get(&message.from).and_then(Node::promises);
+        let present = self.nodes.get(&message.from).and_then(Node::durable_state);
         let Some(present) = present else { return true };
         let known = outdated(&self.nodes[&message.to], message.from, &present);
         if let Some(known) = known {
@@ -80,7 +80,7 @@ fn outdated(peer: &Node, id: u64, present: &DurableState) -> Option<DurableState
 
 /// Returns the durable state that the member reported to this peer.
 fn heard(peer: &Node, id: u64) -> Option<DurableState> {
-    let (_, heard) = peer.process.as_ref()?.replica.promises();
+    let (_, heard) = peer.process.as_ref()?.replica.durable_state();
     heard.of(id).copied()
 }
 

@@ -183,7 +183,7 @@ impl World {
                 let (sim, node) = self.with(id);
                 if node.process.is_none() && !node.removed {
                     node.start(sim);
-                    self.roll_call(id);
+                    self.check_rollback(id);
                 }
             }
             Action::Membership => self.membership_step(),
@@ -372,7 +372,7 @@ impl World {
         let newest = self.nodes[&leader].status().map_or(0, |status| status.last_index);
         self.changes.is_idle()
             && ids == self.changes.members
-            && learners.map(|member| member.id).eq(self.changes.standing_learners.iter().copied())
+            && learners.map(|member| member.id).eq(self.changes.permanent_learners.iter().copied())
             && self.clients.iter().all(|client| client.ticket.is_none())
             && !self.etcd_clients_wait()
             && !self.administrator.waits
@@ -386,7 +386,7 @@ impl World {
 
     /// Checks that every voter returns all acknowledged writes.
     fn read_everything_everywhere(&mut self) {
-        let voters = self.changes.members.difference(&self.changes.standing_learners);
+        let voters = self.changes.members.difference(&self.changes.permanent_learners);
         let voters: Vec<u64> = voters.copied().collect();
         for id in voters {
             for key in 1..=self.sim.plan.keys {

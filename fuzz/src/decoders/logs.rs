@@ -6,7 +6,7 @@ use bytes::Bytes;
 use metastore::{
     error::Fatal,
     proto::LogPosition,
-    raftlog::{self, DurableState, FOUNDING_POSITION, LogWriter, Persist, Recovered, Witnessed},
+    raftlog::{self, DurableState, FOUNDING_POSITION, LogWriter, PeerStates, Persist, Recovered},
     replica::Event,
     storage::{Batch, Engine, Family, RAFT_FAMILIES, Reader, keys},
 };
@@ -60,13 +60,13 @@ fn disk(founders: u64) -> Result<Disk, Fatal> {
     let term = entries.last().map_or(1, |last| last.term);
     let commit = first + ENTRIES / 2;
     let hard_state = Some(HardState { term, vote: 2, commit, ..HardState::default() });
-    let mut witnessed = Witnessed::default();
+    let mut peer_states = PeerStates::default();
     let last = LogPosition { index: commit, term };
-    witnessed.learn(2, &DurableState { term, vote: 2, last });
+    peer_states.learn(2, &DurableState { term, vote: 2, last });
     let persist = Persist {
         entries,
         hard_state,
-        witnessed: Some(Arc::new(witnessed)),
+        peer_states: Some(Arc::new(peer_states)),
         sync: true,
         ..Persist::default()
     };

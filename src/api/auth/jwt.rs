@@ -42,11 +42,11 @@ struct Header {
 /// Signature algorithms. ECDSA signatures have a fixed length here (RFC 7518, section 3.4).
 struct Method {
     name: &'static str,
-    kind: Kind,
+    kind: KeyKind,
 }
 
 #[derive(Clone, Copy)]
-enum Kind {
+enum KeyKind {
     Hmac(hmac::Algorithm),
     Rsa(&'static signature::RsaSignatureEncoding, &'static signature::RsaParameters),
     Ecdsa(
@@ -56,35 +56,35 @@ enum Kind {
     Ed25519,
 }
 
-const fn method(name: &'static str, kind: Kind) -> Method {
+const fn method(name: &'static str, kind: KeyKind) -> Method {
     Method { name, kind }
 }
 
 const METHODS: &[Method] = &{
     use signature as s;
     [
-        method("HS256", Kind::Hmac(hmac::HMAC_SHA256)),
-        method("HS384", Kind::Hmac(hmac::HMAC_SHA384)),
-        method("HS512", Kind::Hmac(hmac::HMAC_SHA512)),
-        method("RS256", Kind::Rsa(&s::RSA_PKCS1_SHA256, &s::RSA_PKCS1_2048_8192_SHA256)),
-        method("RS384", Kind::Rsa(&s::RSA_PKCS1_SHA384, &s::RSA_PKCS1_2048_8192_SHA384)),
-        method("RS512", Kind::Rsa(&s::RSA_PKCS1_SHA512, &s::RSA_PKCS1_2048_8192_SHA512)),
-        method("PS256", Kind::Rsa(&s::RSA_PSS_SHA256, &s::RSA_PSS_2048_8192_SHA256)),
-        method("PS384", Kind::Rsa(&s::RSA_PSS_SHA384, &s::RSA_PSS_2048_8192_SHA384)),
-        method("PS512", Kind::Rsa(&s::RSA_PSS_SHA512, &s::RSA_PSS_2048_8192_SHA512)),
+        method("HS256", KeyKind::Hmac(hmac::HMAC_SHA256)),
+        method("HS384", KeyKind::Hmac(hmac::HMAC_SHA384)),
+        method("HS512", KeyKind::Hmac(hmac::HMAC_SHA512)),
+        method("RS256", KeyKind::Rsa(&s::RSA_PKCS1_SHA256, &s::RSA_PKCS1_2048_8192_SHA256)),
+        method("RS384", KeyKind::Rsa(&s::RSA_PKCS1_SHA384, &s::RSA_PKCS1_2048_8192_SHA384)),
+        method("RS512", KeyKind::Rsa(&s::RSA_PKCS1_SHA512, &s::RSA_PKCS1_2048_8192_SHA512)),
+        method("PS256", KeyKind::Rsa(&s::RSA_PSS_SHA256, &s::RSA_PSS_2048_8192_SHA256)),
+        method("PS384", KeyKind::Rsa(&s::RSA_PSS_SHA384, &s::RSA_PSS_2048_8192_SHA384)),
+        method("PS512", KeyKind::Rsa(&s::RSA_PSS_SHA512, &s::RSA_PSS_2048_8192_SHA512)),
         method(
             "ES256",
-            Kind::Ecdsa(&s::ECDSA_P256_SHA256_FIXED_SIGNING, &s::ECDSA_P256_SHA256_FIXED),
+            KeyKind::Ecdsa(&s::ECDSA_P256_SHA256_FIXED_SIGNING, &s::ECDSA_P256_SHA256_FIXED),
         ),
         method(
             "ES384",
-            Kind::Ecdsa(&s::ECDSA_P384_SHA384_FIXED_SIGNING, &s::ECDSA_P384_SHA384_FIXED),
+            KeyKind::Ecdsa(&s::ECDSA_P384_SHA384_FIXED_SIGNING, &s::ECDSA_P384_SHA384_FIXED),
         ),
         method(
             "ES512",
-            Kind::Ecdsa(&s::ECDSA_P521_SHA512_FIXED_SIGNING, &s::ECDSA_P521_SHA512_FIXED),
+            KeyKind::Ecdsa(&s::ECDSA_P521_SHA512_FIXED_SIGNING, &s::ECDSA_P521_SHA512_FIXED),
         ),
-        method("EdDSA", Kind::Ed25519),
+        method("EdDSA", KeyKind::Ed25519),
     ]
 };
 
@@ -224,8 +224,8 @@ fn unfit(path: &Path, kind: &str) -> Fatal {
     )
 }
 
-fn signer(kind: Kind, path: &Path, pem: &[u8]) -> Result<Signer, Fatal> {
-    if let Kind::Hmac(algorithm) = kind {
+fn signer(kind: KeyKind, path: &Path, pem: &[u8]) -> Result<Signer, Fatal> {
+    if let KeyKind::Hmac(algorithm) = kind {
         // As in etcd, all bytes of the file are the secret.
         return Ok(Signer::Hmac(hmac::Key::new(algorithm, pem)));
     }
@@ -233,32 +233,32 @@ fn signer(kind: Kind, path: &Path, pem: &[u8]) -> Result<Signer, Fatal> {
     let key = PrivateKeyDer::from_pem_slice(pem).map_err(|_| unfit())?;
     let (der, is_pkcs8) = (key.secret_der(), matches!(key, PrivateKeyDer::Pkcs8(_)));
     match kind {
-        Kind::Rsa(encoding, _) => {
+        KeyKind::Rsa(encoding, _) => {
             let pair =
                 if is_pkcs8 { RsaKeyPair::from_pkcs8(der) } else { RsaKeyPair::from_der(der) };
             pair.map(|pair| Signer::Rsa(pair, encoding)).map_err(|_| unfit())
         }
-        Kind::Ecdsa(signing, _) => EcdsaKeyPair::from_private_key_der(signing, der)
+        KeyKind::Ecdsa(signing, _) => EcdsaKeyPair::from_private_key_der(signing, der)
             .or_else(|_| EcdsaKeyPair::from_pkcs8(signing, der))
             .map(Signer::Ecdsa)
             .map_err(|_| unfit()),
-        Kind::Ed25519 => Ed25519KeyPair::from_pkcs8_maybe_unchecked(der)
+        KeyKind::Ed25519 => Ed25519KeyPair::from_pkcs8_maybe_unchecked(der)
             .map(Signer::Ed25519)
             .map_err(|_| unfit()),
-        Kind::Hmac(_) => Err(unfit()),
+        KeyKind::Hmac(_) => Err(unfit()),
     }
 }
 
-fn verifier(kind: Kind, path: &Path) -> Result<Verifier, Fatal> {
+fn verifier(kind: KeyKind, path: &Path) -> Result<Verifier, Fatal> {
     let pem = read(path)?;
-    if let Kind::Hmac(algorithm) = kind {
+    if let KeyKind::Hmac(algorithm) = kind {
         return Ok(Verifier::Hmac(hmac::Key::new(algorithm, &pem)));
     }
     let key = SubjectPublicKeyInfoDer::from_pem_slice(&pem).map_err(|_| unfit(path, "public"))?;
     Ok(Verifier::Public(unparsed(kind, key.to_vec())))
 }
 
-fn public_key(kind: Kind, signer: &Signer) -> UnparsedPublicKey<Vec<u8>> {
+fn public_key(kind: KeyKind, signer: &Signer) -> UnparsedPublicKey<Vec<u8>> {
     let key = match signer {
         Signer::Rsa(key, _) => key.public_key().as_ref().to_vec(),
         Signer::Ecdsa(key) => key.public_key().as_ref().to_vec(),
@@ -268,11 +268,11 @@ fn public_key(kind: Kind, signer: &Signer) -> UnparsedPublicKey<Vec<u8>> {
     unparsed(kind, key)
 }
 
-fn unparsed(kind: Kind, key: Vec<u8>) -> UnparsedPublicKey<Vec<u8>> {
+fn unparsed(kind: KeyKind, key: Vec<u8>) -> UnparsedPublicKey<Vec<u8>> {
     let algorithm: &'static dyn signature::VerificationAlgorithm = match kind {
-        Kind::Rsa(_, algorithm) => algorithm,
-        Kind::Ecdsa(_, algorithm) => algorithm,
-        Kind::Ed25519 | Kind::Hmac(_) => &signature::ED25519,
+        KeyKind::Rsa(_, algorithm) => algorithm,
+        KeyKind::Ecdsa(_, algorithm) => algorithm,
+        KeyKind::Ed25519 | KeyKind::Hmac(_) => &signature::ED25519,
     };
     UnparsedPublicKey::new(algorithm, key)
 }

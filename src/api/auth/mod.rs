@@ -75,7 +75,7 @@ impl Requester {
         auth: &SharedAuth,
         key: &[u8],
         range_end: &[u8],
-    ) -> Result<Reading, Refused> {
+    ) -> Result<ReadGrant, Refused> {
         self.reading(auth, |auth, caller| auth.check(caller, Right::Read, key, range_end))
     }
 
@@ -84,7 +84,7 @@ impl Requester {
         &self,
         auth: &SharedAuth,
         txn: &TxnRequest,
-    ) -> Result<Reading, Refused> {
+    ) -> Result<ReadGrant, Refused> {
         self.reading(auth, |auth, caller| auth.check_read_txn(caller, txn))
     }
 
@@ -92,23 +92,23 @@ impl Requester {
         &self,
         auth: &SharedAuth,
         check: impl FnOnce(&Auth, Option<&Caller>) -> Result<(), Refused>,
-    ) -> Result<Reading, Refused> {
+    ) -> Result<ReadGrant, Refused> {
         let stamp = auth.stamp();
         if stamp != 0 {
             check(&auth.get(), self.caller().as_ref())?;
         }
-        Ok(Reading { stamp })
+        Ok(ReadGrant { stamp })
     }
 }
 
 /// Permission for a read, which must be checked again when the data was read.
 #[derive(Debug, Clone, Copy)]
 #[must_use]
-pub(super) struct Reading {
+pub(super) struct ReadGrant {
     stamp: u64,
 }
 
-impl Reading {
+impl ReadGrant {
     /// Checks that the permissions are still the same. Otherwise the data may be newer than the
     /// permission.
     pub(super) fn confirm(self, auth: &SharedAuth) -> Result<(), Refused> {

@@ -20,9 +20,9 @@ const MAX_PASSWORD_BYTES: usize = 72;
 
 /// Hashes and checks passwords. Clones share their state.
 #[derive(Clone)]
-pub(super) struct Passwords(Arc<Shared>);
+pub(super) struct Passwords(Arc<HasherState>);
 
-struct Shared {
+struct HasherState {
     cost: u32,
     /// Limits the processors that are busy with passwords. A check takes about 50 ms of one.
     turns: Arc<Semaphore>,
@@ -62,7 +62,7 @@ pub(super) enum HashError {
 impl Passwords {
     pub(super) fn new(cost: u32, ttl: Duration) -> Self {
         let processors = available_parallelism().map_or(1, usize::from);
-        Self(Arc::new(Shared {
+        Self(Arc::new(HasherState {
             cost,
             turns: Arc::new(Semaphore::new((processors / 2).max(1))),
             decoy: OnceLock::new(),

@@ -160,11 +160,11 @@ struct Observer {
     /// Responses that are yet to be sent.
     told: VecDeque<LeaderResponse>,
     /// Watch that is being followed; `None` when the leader has to be looked up.
-    following: Option<Following>,
+    following: Option<LeaderWatch>,
 }
 
 /// Watch of an observer.
-struct Following {
+struct LeaderWatch {
     notices: WatchNotices,
     /// Control half of the watch, which keeps it open.
     _control: WatchControl,
@@ -232,7 +232,7 @@ impl Observer {
         let watch = self.etcd.handle().watch();
         let (control, notices) = watch.map_err(|rejected| self.etcd.rejected(rejected))?;
         control.open(WATCH, spec).await;
-        self.following = Some(Following { notices, _control: control, led });
+        self.following = Some(LeaderWatch { notices, _control: control, led });
         Ok(())
     }
 

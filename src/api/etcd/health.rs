@@ -31,7 +31,7 @@ impl Etcd {
     fn health(&self, service: &str) -> ServingStatus {
         if !SERVICES.contains(&service) {
             ServingStatus::ServiceUnknown
-        } else if self.handle().standing().leader_id != 0 && !self.handle().is_marked_corrupt() {
+        } else if self.handle().leadership().leader_id != 0 && !self.handle().is_marked_corrupt() {
             ServingStatus::Serving
         } else {
             ServingStatus::NotServing
@@ -48,7 +48,7 @@ async fn until_it_serves(handle: &Handle) -> bool {
         if !handle.is_marked_corrupt() {
             return true;
         }
-        if !handle.until_accused(false).await {
+        if !handle.until_marked_corrupt(false).await {
             return false;
         }
     }
@@ -85,7 +85,7 @@ impl Health for Etcd {
                     None => true,
                     Some(ServingStatus::Serving) => tokio::select! {
                         goes_on = handle.until_led(false) => goes_on,
-                        accused = handle.until_accused(true) => accused,
+                        is_marked_corrupt = handle.until_marked_corrupt(true) => is_marked_corrupt,
                     },
                     Some(ServingStatus::NotServing) => until_it_serves(handle).await,
                     // The status of an unknown service never changes.

@@ -16,7 +16,7 @@ use super::{
 use crate::{
     api::{
         auth::Requester,
-        reads::{AnswerMemory, NoRoom, Place},
+        reads::{AnswerMemory, NoRoom, ReadThread},
     },
     machine::{EncodedRange, View},
     proto::{
@@ -96,7 +96,7 @@ impl Etcd {
     ) -> Result<Result<Response, usize>, Status> {
         let max_bytes = self.shared.limits.max_response_bytes;
         let place = match taken {
-            Some(taken) => Place::Aside(Some(taken)),
+            Some(taken) => ReadThread::Aside(Some(taken)),
             None => self.place(view, request).await?,
         };
         let aside = || {
@@ -104,9 +104,9 @@ impl Etcd {
             move || Ok(view.encoded_range(&request, max_bytes))
         };
         let (answer, memory) = match place {
-            Place::Here => (view.encoded_range(request, max_bytes), None),
-            Place::Aside(memory) => (self.scan(aside()).await?, memory),
-            Place::OnDisk => {
+            ReadThread::Here => (view.encoded_range(request, max_bytes), None),
+            ReadThread::Aside(memory) => (self.scan(aside()).await?, memory),
+            ReadThread::OnDisk => {
                 (self.read_with(self.shared.reads.disk_slot().await, aside()).await?, None)
             }
         };
@@ -190,7 +190,7 @@ impl Etcd {
         if request.serializable {
             return self.view();
         }
-        if self.handle().standing().learner {
+        if self.handle().leadership().learner {
             return Err(Error::NotForLearner.into());
         }
         self.read().await
@@ -201,10 +201,10 @@ impl Etcd {
         &self,
         view: &View<RocksEngine>,
         request: &RangeRequest,
-    ) -> Result<Place, Status> {
+    ) -> Result<ReadThread, Status> {
         // Reading an older revision of a key takes many steps.
         if !request.range_end.is_empty() || request.revision != 0 {
-            return Ok(Place::Aside(None));
+            return Ok(ReadThread::Aside(None));
         }
         let key = &request.key;
         let place = self.shared.reads.place(view.get_waits(key), || view.stored_bytes(key));
@@ -263,8 +263,8 @@ impl Etcd {
         &self,
         answer: T,
     ) -> Result<Response, Status> {
-        let patience = self.handle().request_timeout();
-        let memory = self.shared.reads.memory_in_time(answer.encoded_len(), patience).await;
+        let time_limit = self.handle().request_timeout();
+        let memory = self.shared.reads.memory_in_time(answer.encoded_len(), time_limit).await;
         let memory = memory.map_err(|NoRoom| Error::Timeout)?;
         Ok(encoded_aside(with_memory(unary::answer(answer, Vec::new()), memory)).await)
     }

@@ -21,7 +21,7 @@ use crate::node::Handle;
 const METADATA: &str = "hasleader";
 
 /// Time that a stream waits for a leader, in election timeouts.
-const PATIENCE_IN_ELECTIONS: u32 = 3;
+const TIMEOUT_IN_ELECTIONS: u32 = 3;
 
 /// Returns whether a call must fail when there is no leader.
 pub(super) fn is_required(headers: &HeaderMap) -> bool {
@@ -31,8 +31,8 @@ pub(super) fn is_required(headers: &HeaderMap) -> bool {
 /// Returns the body of a stream that ends once there has been no leader for three election
 /// timeouts.
 pub(super) fn while_led(body: Body, handle: Handle) -> Body {
-    let patience = handle.election_timeout() * PATIENCE_IN_ELECTIONS;
-    let lost = Box::pin(async move { handle.without_leader_for(patience).await });
+    let time_limit = handle.election_timeout() * TIMEOUT_IN_ELECTIONS;
+    let lost = Box::pin(async move { handle.without_leader_for(time_limit).await });
     Body::new(Led { body, state: State::Led(lost) })
 }
 

@@ -40,7 +40,7 @@ const OWN: i64 = 1;
 
 /// Place in the queue.
 #[derive(Debug, Clone)]
-pub(super) struct Place {
+pub(super) struct QueueEntry {
     /// Common prefix of all keys in the queue.
     pub(super) prefix: Bytes,
     pub(super) key: Bytes,
@@ -55,7 +55,7 @@ pub(super) struct Place {
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Taken<'a> {
     /// Place in the queue, with a lease that belongs to the caller.
-    Place(&'a Place),
+    QueueEntry(&'a QueueEntry),
     /// Lease, together with all keys attached to it.
     Lease(i64),
 }
@@ -141,7 +141,7 @@ impl Etcd {
         name: &[u8],
         lease: i64,
         value: Bytes,
-    ) -> Result<Place, Status> {
+    ) -> Result<QueueEntry, Status> {
         let prefix = prefix(name);
         let key = key(&prefix, lease);
         let put = PutRequest { key: key.clone(), value, lease, ..PutRequest::default() };
@@ -152,7 +152,7 @@ impl Etcd {
             failure: vec![operation(Request::RequestRange(get))],
         };
         let (answer, revision) = self.write(request).await?;
-        let mut place = Place { prefix, key, lease, revision, found: None };
+        let mut place = QueueEntry { prefix, key, lease, revision, found: None };
         if !answer.succeeded {
             let first = answer.responses.into_iter().next().and_then(|first| first.response);
             let Some(Response::ResponseRange(mut range)) = first else {
@@ -167,7 +167,7 @@ impl Etcd {
     }
 
     /// Waits until this place is the first.
-    pub(super) async fn wait(&self, place: &Place) -> Result<Waited, Status> {
+    pub(super) async fn wait(&self, place: &QueueEntry) -> Result<Waited, Status> {
         loop {
             let view = self.read().await?;
             // The revision is read first, so that the watch covers all changes after it.
@@ -191,7 +191,7 @@ impl Etcd {
             let etcd = self.acting_for(self.requester.renewed(self.handle()));
             let left = match taken {
                 // Deletes only this creation of the key, which may have been created again since.
-                Taken::Place(place) => {
+                Taken::QueueEntry(place) => {
                     etcd.delete_if_created(&place.key, place.revision).await.map(drop)
                 }
                 Taken::Lease(id) => {
@@ -249,7 +249,7 @@ impl Etcd {
         Ok((answer.kvs.into_iter().next(), u64::try_from(revision).unwrap_or_default()))
     }
 
-    fn has(&self, view: &View<RocksEngine>, place: &Place) -> Result<bool, Status> {
+    fn has(&self, view: &View<RocksEngine>, place: &QueueEntry) -> Result<bool, Status> {
         let record = self.sound(view.get(&place.key))?;
         Ok(record.is_some_and(|record| record.create_revision == place.revision))
     }
@@ -258,7 +258,7 @@ impl Etcd {
     async fn before(
         &self,
         view: View<RocksEngine>,
-        place: &Place,
+        place: &QueueEntry,
     ) -> Result<Option<KeyValue>, Status> {
         let Some(older) = place.revision.checked_sub(1).filter(|older| *older > 0) else {
             return Ok(None);
@@ -274,7 +274,12 @@ impl Etcd {
 
     /// Waits until the key before the place or the key of the place itself is deleted. Returns the
     /// id of the watch that reported it.
-    async fn until_gone(&self, before: Bytes, place: &Place, since: u64) -> Result<i64, Status> {
+    async fn until_gone(
+        &self,
+        before: Bytes,
+        place: &QueueEntry,
+        since: u64,
+    ) -> Result<i64, Status> {
         let watch = self.handle().watch();
         let (control, mut notices) = watch.map_err(|rejected| self.rejected(rejected))?;
         for (number, key) in [(BEFORE, before), (OWN, place.key.clone())] {

@@ -9,7 +9,7 @@ use tonic::{Request, Response, Status};
 
 use super::{
     Etcd, checks,
-    line::{self, LEASE_TTL_S, Place, Taken, Waited},
+    line::{self, LEASE_TTL_S, QueueEntry, Taken, Waited},
     status::{self, Error},
 };
 use crate::proto::{
@@ -62,13 +62,13 @@ impl Etcd {
         lease: i64,
         value: Bytes,
         expired: &'static str,
-    ) -> Result<(Place, ResponseHeader), Status> {
+    ) -> Result<(QueueEntry, ResponseHeader), Status> {
         self.may_queue(&line::prefix(&name)).map_err(line::of_own_client)?;
         let turn = Arc::clone(&self.shared.waits).try_acquire_owned();
         let turn = turn.map_err(|_| Error::TooManyRequests)?;
         let given_up = CancellationToken::new();
         let etcd = self.clone();
-        let waiting = Waiting { etcd, given_up: given_up.clone(), expired, _turn: turn };
+        let waiting = LockWait { etcd, given_up: given_up.clone(), expired, _turn: turn };
         let _caller = given_up.drop_guard();
         let waited = tokio::spawn(waiting.run(name, lease, value));
         tokio::select! {
@@ -85,7 +85,7 @@ impl Etcd {
 }
 
 /// Wait of one caller.
-struct Waiting {
+struct LockWait {
     etcd: Etcd,
     /// Cancelled when the caller is gone.
     given_up: CancellationToken,
@@ -93,7 +93,7 @@ struct Waiting {
     _turn: OwnedSemaphorePermit,
 }
 
-impl Waiting {
+impl LockWait {
     /// Waits with the caller's lease. If the caller has none, waits with a newly granted one, which
     /// is revoked if the wait fails.
     async fn run(
@@ -101,7 +101,7 @@ impl Waiting {
         name: Bytes,
         lease: i64,
         value: Bytes,
-    ) -> Result<(Place, ResponseHeader), Status> {
+    ) -> Result<(QueueEntry, ResponseHeader), Status> {
         if lease != 0 {
             return self.wait(&name, lease, value).await;
         }
@@ -119,7 +119,7 @@ impl Waiting {
         name: &[u8],
         lease: i64,
         value: Bytes,
-    ) -> Result<(Place, ResponseHeader), Status> {
+    ) -> Result<(QueueEntry, ResponseHeader), Status> {
         self.check_caller()?;
         let place = self.etcd.enter(name, lease, value).await?;
         let waited = self.given_up.run_until_cancelled(self.etcd.wait(&place)).await;
@@ -135,7 +135,7 @@ impl Waiting {
         };
         // A place that existed before belongs to another call with this lease.
         if place.found.is_none() {
-            self.etcd.leave(Taken::Place(&place)).await;
+            self.etcd.leave(Taken::QueueEntry(&place)).await;
         }
         Err(status)
     }

@@ -26,13 +26,13 @@ use crate::{
 pub const ETCD_VERSION: &str = "3.6.0";
 
 /// Time that `Defragment` waits for the rewrite of the data, which continues afterwards.
-const DEFRAGMENT_PATIENCE: Duration = Duration::from_secs(2);
+const DEFRAGMENT_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Etcd {
     /// Returns the error of a member that is not ready, with the reason.
     fn not_ready(&self, rejected: Rejected) -> Status {
         match rejected {
-            Rejected::NotApplied(why) if !self.handle().standing().stopping => {
+            Rejected::NotApplied(why) if !self.handle().leadership().stopping => {
                 Status::unavailable(format!("etcdserver: this member is not ready: {why}"))
             }
             other => self.rejected(other),
@@ -124,7 +124,7 @@ impl Maintenance for Etcd {
             let _turn = turn;
             handle.reclaim_space()
         });
-        match tokio::time::timeout(DEFRAGMENT_PATIENCE, reclaiming).await {
+        match tokio::time::timeout(DEFRAGMENT_TIMEOUT, reclaiming).await {
             Ok(Ok(Err(rejected))) => Err(self.rejected(rejected)),
             Ok(Err(_)) => Err(Error::Stopped.into()),
             Ok(Ok(Ok(()))) | Err(_) => Ok(Response::new(DefragmentResponse::default())),
@@ -173,8 +173,8 @@ impl Maintenance for Etcd {
         request: Request<MoveLeaderRequest>,
     ) -> Result<Response<MoveLeaderResponse>, Status> {
         let target = request.into_inner().target_id;
-        let standing = self.handle().standing();
-        if standing.leader_id != standing.member_id {
+        let leadership = self.handle().leadership();
+        if leadership.leader_id != leadership.member_id {
             return Err(Error::NotLeader.into());
         }
         let members = self.handle().members();

@@ -41,7 +41,7 @@ pub use super::etcd::maintenance::ETCD_VERSION;
 pub(super) use super::etcd::methods::{Duration, Method, Needs};
 use super::{
     Limits,
-    auth::{Credentials, Denials, Identities, Reading, Requester, Unidentified},
+    auth::{Credentials, Denials, Identities, ReadGrant, Requester, Unidentified},
     etcd::{kv::Kv, request_body::Bodies, status::Error},
     reads::{AnswerMemory, NoRoom, ReadSlot, Reads},
 };
@@ -65,13 +65,13 @@ pub const MAX_LEASE_TTL_S: i64 = 9_000_000_000;
 /// State that all services share. Clones share it too.
 #[derive(Debug, Clone)]
 pub(super) struct Etcd {
-    shared: Arc<Shared>,
+    shared: Arc<GrpcState>,
     /// User for whom this acts.
     requester: Requester,
 }
 
 #[derive(Debug)]
-struct Shared {
+struct GrpcState {
     handle: Handle,
     limits: Limits,
     metrics: Metrics,
@@ -109,7 +109,7 @@ impl Etcd {
     }
 
     fn unidentified(&self, why: Unidentified) -> Status {
-        status::unidentified(why, self.handle().standing())
+        status::unidentified(why, self.handle().leadership())
     }
 
     /// Checks that the user may read a key or a range. The result must be confirmed after the read.
@@ -118,24 +118,24 @@ impl Etcd {
         view: &View<RocksEngine>,
         key: &[u8],
         range_end: &[u8],
-    ) -> Result<Reading, Status> {
+    ) -> Result<ReadGrant, Status> {
         let checked = self.requester.may_read(view.auth(), key, range_end);
         checked.map_err(|refused| self.refused(refused))
     }
 
     /// Checks that the permissions are still those with which a read began.
-    fn confirm(&self, view: &View<RocksEngine>, reading: Reading) -> Result<(), Status> {
+    fn confirm(&self, view: &View<RocksEngine>, reading: ReadGrant) -> Result<(), Status> {
         reading.confirm(view.auth()).map_err(|refused| self.refused(refused))
     }
 
     /// Returns the response header for a revision.
     fn header(&self, revision: u64) -> ResponseHeader {
-        let standing = self.handle().standing();
+        let leadership = self.handle().leadership();
         ResponseHeader {
-            cluster_id: standing.cluster_id,
-            member_id: standing.member_id,
+            cluster_id: leadership.cluster_id,
+            member_id: leadership.member_id,
             revision: to_wire(revision),
-            raft_term: standing.term,
+            raft_term: leadership.term,
         }
     }
 
@@ -191,7 +191,7 @@ impl Etcd {
     /// Returns the error for a call that requires a leader when there is none.
     fn no_leader(&self) -> Status {
         // Clients treat "no leader" as final. On any other error they go to another member.
-        let is_stopping = self.handle().standing().stopping;
+        let is_stopping = self.handle().leadership().stopping;
         if is_stopping { Error::Stopped.into() } else { Error::NoLeader.into() }
     }
 
@@ -235,7 +235,7 @@ impl Etcd {
     }
 
     fn rejected(&self, rejected: Rejected) -> Status {
-        status::rejected(rejected, self.handle().standing())
+        status::rejected(rejected, self.handle().leadership())
     }
 
     fn refused(&self, refused: Refused) -> Status {
@@ -281,7 +281,7 @@ impl Calls {
         let denials = Denials::new(metrics.clone(), logger.clone());
         let etcd = Etcd {
             requester: Requester::default(),
-            shared: Arc::new(Shared {
+            shared: Arc::new(GrpcState {
                 handle,
                 limits,
                 metrics,
@@ -308,8 +308,8 @@ impl Calls {
 
     /// Answers one call.
     pub(super) async fn answer(&self, method: Method, mut request: Request) -> Response {
-        let standing = self.etcd.handle().standing();
-        if standing.learner && !method.for_learners {
+        let leadership = self.etcd.handle().leadership();
+        if leadership.learner && !method.for_learners {
             return refusal(Error::NotForLearner.into());
         }
         let needs_leader = leader::is_required(request.headers());

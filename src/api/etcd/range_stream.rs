@@ -17,7 +17,7 @@ use tonic::Status;
 use super::{Etcd, status::Error};
 use crate::{
     api::{
-        auth::Reading,
+        auth::ReadGrant,
         reads::{AnswerMemory, StreamSlot},
     },
     machine::{PairRef, Streamed, View, is_in_key_order},
@@ -36,7 +36,7 @@ const WAITING_PIECES: usize = 1;
 
 /// Time after which a stream is aborted because its client takes no piece. An open stream holds a
 /// snapshot of the store, which keeps the store from removing the data in it.
-const STALL_PATIENCE: Duration = Duration::from_secs(120);
+const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 type Piece = Result<RangeStreamResponse, Status>;
 
@@ -79,28 +79,33 @@ pub(super) fn start(
     slot: StreamSlot,
     view: View<RocksEngine>,
     request: RangeRequest,
-    reading: Reading,
+    reading: ReadGrant,
 ) -> Pieces {
     let (sender, pieces) = mpsc::channel(WAITING_PIECES);
     let permit = Some((view.clone(), reading));
-    let mut sending =
-        Sending { etcd: etcd.clone(), sender, slot, runtime: runtime::Handle::current(), permit };
+    let mut sending = RangeSender {
+        etcd: etcd.clone(),
+        sender,
+        slot,
+        runtime: runtime::Handle::current(),
+        permit,
+    };
     tokio::task::spawn_blocking(move || sending.run(&view, &request));
     Pieces { pieces, ended: false }
 }
 
 /// State of the reading thread.
-struct Sending {
+struct RangeSender {
     etcd: Etcd,
     sender: mpsc::Sender<Piece>,
     slot: StreamSlot,
     runtime: runtime::Handle,
     /// Permission for the read, until the first piece shows that the store is being read at a fixed
     /// revision.
-    permit: Option<(View<RocksEngine>, Reading)>,
+    permit: Option<(View<RocksEngine>, ReadGrant)>,
 }
 
-impl Sending {
+impl RangeSender {
     fn run(&mut self, view: &View<RocksEngine>, request: &RangeRequest) {
         let mut kvs = Vec::new();
         // The memory is in use until the last piece is sent.
@@ -164,7 +169,7 @@ impl Sending {
         }
     }
 
-    /// Sends a range that is in memory, as [`Sending::read`] does.
+    /// Sends a range that is in memory, as [`RangeSender::read`] does.
     fn cut(&mut self, range: RangeResponse, kvs: &mut Vec<KeyValue>) -> Option<Streamed> {
         let revision = range.header.map_or(0, |header| header.revision);
         let streamed = Streamed {
@@ -190,14 +195,14 @@ impl Sending {
             Err(status) => Err(status),
         };
         let goes_on = piece.is_ok();
-        let sending = time::timeout(STALL_PATIENCE, self.sender.send(piece));
+        let sending = time::timeout(STALL_TIMEOUT, self.sender.send(piece));
         matches!(self.slot.wait(&self.runtime, sending), Ok(Ok(()))) && goes_on
     }
 }
 
 /// Collects key-values into pieces.
 struct Gatherer<'a> {
-    sending: &'a mut Sending,
+    sending: &'a mut RangeSender,
     kvs: &'a mut Vec<KeyValue>,
     bytes: usize,
     /// Whether the client still takes pieces.

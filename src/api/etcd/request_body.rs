@@ -18,7 +18,7 @@ use tokio::{
 use tonic::Status;
 
 use super::status::Error;
-use crate::api::{Limits, body_patience};
+use crate::api::{Limits, body_timeout};
 
 /// Unit in which the memory of bodies is counted, in bytes.
 const UNIT_BYTES: usize = 1 << 10;
@@ -196,7 +196,7 @@ impl Bounded {
         if self.waits.is_none() {
             let now = Instant::now();
             self.waits = Some(now);
-            let left = body_patience(self.idle_timeout, self.received).saturating_sub(self.waited);
+            let left = body_timeout(self.idle_timeout, self.received).saturating_sub(self.waited);
             let until = now + left.min(self.idle_timeout);
             match &mut self.idle {
                 Some(idle) => idle.as_mut().reset(until),

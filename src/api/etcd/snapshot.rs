@@ -48,7 +48,7 @@ const CHUNK_BYTES: usize = 256 << 10;
 const WAITING_CHUNKS: usize = 2;
 
 /// Time after which a snapshot is aborted and its file deleted, because its client takes no chunk.
-const STALL_PATIENCE: Duration = Duration::from_secs(120);
+const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Disk space in bytes that writing a snapshot leaves free, because a node with a full disk stops.
 const RESERVED_BYTES: u64 = 64 << 20;
@@ -91,9 +91,9 @@ impl Stream for Chunks {
 type Hash = [u8; 32];
 
 /// Guard of a waiting client. Dropping it tells the thread that writes the file to stop.
-struct Waiting(Arc<AtomicBool>);
+struct CancelOnDrop(Arc<AtomicBool>);
 
-impl Drop for Waiting {
+impl Drop for CancelOnDrop {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
@@ -117,7 +117,7 @@ impl Etcd {
             }
         };
         let is_abandoned = Arc::new(AtomicBool::new(false));
-        let waiting = Waiting(Arc::clone(&is_abandoned));
+        let waiting = CancelOnDrop(Arc::clone(&is_abandoned));
         let scratch = self.handle().scratch_dir().to_path_buf();
         let making = spawn_blocking(move || (make(&view, &scratch, &is_abandoned), turn));
         // When the runtime stops, it drops tasks that have not begun.
@@ -131,9 +131,9 @@ impl Etcd {
         tokio::spawn(async move {
             tokio::select! {
                 () = send(exported, sender, turn) => {}
-                true = handle.until_accused(true) => {
-                    let accused = Err(Error::Corrupt.into());
-                    let _slow = timeout(STALL_PATIENCE, last.send(accused)).await;
+                true = handle.until_marked_corrupt(true) => {
+                    let is_marked_corrupt = Err(Error::Corrupt.into());
+                    let _slow = timeout(STALL_TIMEOUT, last.send(is_marked_corrupt)).await;
                 }
             }
         });
@@ -190,7 +190,8 @@ fn make(
 
 /// Sends a file chunk by chunk, for as long as the client takes them.
 async fn send(exported: Exported, sender: mpsc::Sender<Chunk>, _turn: OwnedSemaphorePermit) {
-    let mut file = Sending { file: exported.file, at: 0, len: exported.bytes, hash: Sha256::new() };
+    let mut file =
+        SnapshotSender { file: exported.file, at: 0, len: exported.bytes, hash: Sha256::new() };
     loop {
         let read = spawn_blocking(move || {
             let chunk = file.next();
@@ -206,21 +207,21 @@ async fn send(exported: Exported, sender: mpsc::Sender<Chunk>, _turn: OwnedSemap
                 (Err(Status::internal(text)), true)
             }
         };
-        let sent = timeout(STALL_PATIENCE, sender.send(chunk)).await;
+        let sent = timeout(STALL_TIMEOUT, sender.send(chunk)).await;
         if is_last || !matches!(sent, Ok(Ok(()))) {
             return;
         }
     }
 }
 
-struct Sending {
+struct SnapshotSender {
     file: File,
     at: u64,
     len: u64,
     hash: Sha256,
 }
 
-impl Sending {
+impl SnapshotSender {
     /// Returns the next chunk of the file, or `None` at its end.
     fn next(&mut self) -> io::Result<Option<SnapshotResponse>> {
         let rest = self.len.saturating_sub(self.at);

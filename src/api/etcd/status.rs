@@ -3,7 +3,7 @@
 use tonic::{Code, Status};
 
 use crate::{
-    api::auth::Unidentified, error::Rejected, machine::MAX_RESPONSE_BYTES, node::Standing,
+    api::auth::Unidentified, error::Rejected, machine::MAX_RESPONSE_BYTES, node::Leadership,
     proto::Refused,
 };
 
@@ -242,12 +242,12 @@ impl From<Error> for Status {
 }
 
 /// Returns the status for a rejected request, given the role of this node.
-pub fn rejected(rejected: Rejected, standing: Standing) -> Status {
+pub fn rejected(rejected: Rejected, leadership: Leadership) -> Status {
     match rejected {
-        Rejected::NotApplied(_) if standing.stopping => Error::Stopped.into(),
-        Rejected::NotApplied(_) if standing.leader_id == 0 => Error::NoLeader.into(),
+        Rejected::NotApplied(_) if leadership.stopping => Error::Stopped.into(),
+        Rejected::NotApplied(_) if leadership.leader_id == 0 => Error::NoLeader.into(),
         Rejected::NotApplied(_) => Error::LeaderChanged.into(),
-        Rejected::Unknown(_) if standing.leader_id == 0 => Error::TimeoutLeaderFailed.into(),
+        Rejected::Unknown(_) if leadership.leader_id == 0 => Error::TimeoutLeaderFailed.into(),
         Rejected::Unknown(_) => Error::Timeout.into(),
         Rejected::Overloaded(_) => Error::TooManyRequests.into(),
         Rejected::Conflict(why) => Status::failed_precondition(format!("etcdserver: {why}")),
@@ -259,7 +259,7 @@ pub fn rejected(rejected: Rejected, standing: Standing) -> Status {
 
 /// Returns the status for a client that was not identified or could not log in, given the role of
 /// this node. The texts without a prefix are etcd's own.
-pub(in crate::api) fn unidentified(why: Unidentified, standing: Standing) -> Status {
+pub(in crate::api) fn unidentified(why: Unidentified, leadership: Leadership) -> Status {
     match why {
         Unidentified::InvalidToken => Error::InvalidAuthToken.into(),
         Unidentified::WrongPassword => Error::AuthFailed.into(),
@@ -271,7 +271,7 @@ pub(in crate::api) fn unidentified(why: Unidentified, standing: Standing) -> Sta
             Status::unknown("auth: token signing attempted with verify-only key")
         }
         Unidentified::NoTokens => Error::AuthFailed.into(),
-        Unidentified::Rejected(why) => rejected(why, standing),
+        Unidentified::Rejected(why) => rejected(why, leadership),
     }
 }
 
@@ -333,7 +333,7 @@ pub fn unexpected(answer: &dyn std::fmt::Debug) -> Status {
 mod tests {
     use super::*;
 
-    const LED: Standing = Standing {
+    const LED: Leadership = Leadership {
         cluster_id: 1,
         member_id: 1,
         term: 1,
@@ -341,8 +341,8 @@ mod tests {
         learner: false,
         stopping: false,
     };
-    const LEADERLESS: Standing = Standing { leader_id: 0, ..LED };
-    const STOPPING: Standing = Standing { stopping: true, ..LEADERLESS };
+    const LEADERLESS: Leadership = Leadership { leader_id: 0, ..LED };
+    const STOPPING: Leadership = Leadership { stopping: true, ..LEADERLESS };
 
     fn told(status: &Status) -> (Code, &str) {
         (status.code(), status.message())
@@ -360,7 +360,7 @@ mod tests {
     fn rejections_map_to_etcds_errors_by_leader_state() {
         let not_applied = || Rejected::NotApplied("why".to_owned());
         let unknown = || Rejected::Unknown("why".to_owned());
-        for (rejection, standing, text) in [
+        for (rejection, leadership, text) in [
             (not_applied(), LEADERLESS, "etcdserver: no leader"),
             (not_applied(), LED, "etcdserver: leader changed"),
             (not_applied(), STOPPING, "etcdserver: server stopped"),
@@ -371,7 +371,7 @@ mod tests {
                 "etcdserver: request timed out, possibly due to previous leader failure",
             ),
         ] {
-            assert_eq!(told(&rejected(rejection, standing)), (Code::Unavailable, text));
+            assert_eq!(told(&rejected(rejection, leadership)), (Code::Unavailable, text));
         }
         let full = rejected(Rejected::Overloaded("why".to_owned()), LED);
         assert_eq!(told(&full), (Code::ResourceExhausted, "etcdserver: too many requests"));

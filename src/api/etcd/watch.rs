@@ -84,7 +84,7 @@ impl WatchServer {
         let etcd = self.etcd.clone();
         let opened = etcd.handle().watch();
         let (control, notices) = opened.map_err(|rejected| etcd.rejected(rejected))?;
-        let watching = Watching {
+        let watching = WatchSession {
             requests: Some(requests),
             control,
             notices,
@@ -109,7 +109,7 @@ impl WatchServer {
 }
 
 /// Stream of watches.
-struct Watching {
+struct WatchSession {
     /// Requests of the client; `None` once it has closed its half of the stream. Events continue
     /// after that.
     requests: Option<Streaming<WatchRequest>>,
@@ -123,7 +123,7 @@ struct Watching {
     etcd: Etcd,
 }
 
-impl Watching {
+impl WatchSession {
     /// Returns the next response, or the error that ends the stream.
     async fn next(&mut self) -> Result<EncodedWatchResponse, Status> {
         loop {
@@ -147,7 +147,7 @@ impl Watching {
 
     /// Returns the error for a stream that the hub has ended.
     fn ended(&self) -> Status {
-        if self.etcd.handle().standing().stopping {
+        if self.etcd.handle().leadership().stopping {
             return Error::Stopped.into();
         }
         if self.etcd.handle().is_marked_corrupt() {

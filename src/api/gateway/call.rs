@@ -35,7 +35,7 @@ pub(super) trait Answer: Message + Serialize + Default + 'static {}
 impl<A: Message + Serialize + Default + 'static> Answer for A {}
 
 /// Future of a response.
-pub(super) type Answering = Pin<Box<dyn Future<Output = Response> + Send>>;
+pub(super) type ResponseFuture = Pin<Box<dyn Future<Output = Response> + Send>>;
 
 /// Size in bytes from which a response is encoded as JSON on a blocking thread.
 const LARGE_BYTES: usize = 1 << 20;
@@ -90,7 +90,7 @@ pub(super) fn unary<Q: Question, A: Answer>(
     gateway: Gateway,
     route: &'static Route,
     request: Request,
-) -> Answering {
+) -> ResponseFuture {
     Box::pin(async move {
         match ask_once::<Q, A>(gateway, route, request).await {
             Ok(response) => response,
@@ -121,7 +121,7 @@ pub(super) fn server_stream<Q: Question, A: Answer>(
     gateway: Gateway,
     route: &'static Route,
     request: Request,
-) -> Answering {
+) -> ResponseFuture {
     Box::pin(async move {
         let (head, question) = match question::<Q>(&gateway, request).await {
             Ok(asked) => asked,
@@ -142,7 +142,7 @@ pub(super) fn exchange<Q: Question, A: Answer>(
     gateway: Gateway,
     route: &'static Route,
     request: Request,
-) -> Answering {
+) -> ResponseFuture {
     Box::pin(converse::<Q, A>(gateway, route, request, false))
 }
 
@@ -152,7 +152,7 @@ pub(super) fn subscription<Q: Question, A: Answer>(
     gateway: Gateway,
     route: &'static Route,
     request: Request,
-) -> Answering {
+) -> ResponseFuture {
     Box::pin(converse::<Q, A>(gateway, route, request, true))
 }
 

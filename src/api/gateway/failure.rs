@@ -9,7 +9,7 @@ use crate::api::http::Refusal;
 
 /// Error that is the whole response.
 #[derive(Serialize)]
-struct Whole<'a> {
+struct UnaryError<'a> {
     error: &'a str,
     code: i32,
     message: &'a str,
@@ -56,7 +56,7 @@ pub(super) fn unread(refusal: Refusal) -> Response {
 }
 
 fn answer(status: StatusCode, code: Code, message: &str) -> Response {
-    let error = Whole { error: message, code: code.into(), message };
+    let error = UnaryError { error: message, code: code.into(), message };
     let mut response = json(Body::from(line(&error)));
     *response.status_mut() = status;
     response

@@ -4,7 +4,7 @@ use axum::extract::Request;
 
 use super::{
     Gateway,
-    call::{Answer, Answering, Question, exchange, server_stream, subscription, unary},
+    call::{Answer, Question, ResponseFuture, exchange, server_stream, subscription, unary},
 };
 use crate::{
     api::etcd,
@@ -17,7 +17,7 @@ pub(in crate::api) struct Route {
     pub(super) path: &'static str,
     /// `/package.Service/Method`
     pub(in crate::api) method: &'static str,
-    pub(super) call: fn(Gateway, &'static Self, Request) -> Answering,
+    pub(super) call: fn(Gateway, &'static Self, Request) -> ResponseFuture,
 }
 
 impl Route {

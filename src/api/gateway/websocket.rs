@@ -45,7 +45,7 @@ const VERSION: HeaderValue = HeaderValue::from_static("13");
 const PING_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Time that a client may take to confirm the end of the connection.
-const CLOSING_PATIENCE: Duration = Duration::from_secs(1);
+const CLOSING_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Capacity of the channel between the client's messages and the call.
 const WAITING_MESSAGES: usize = 16;
@@ -135,7 +135,7 @@ async fn converse(gateway: Gateway, route: &'static Route, upgrade: OnUpgrade, o
     };
     tokio::select! {
         () = &mut reading => {}
-        () = answering => drop(timeout(CLOSING_PATIENCE, reading).await),
+        () = answering => drop(timeout(CLOSING_TIMEOUT, reading).await),
     }
 }
 

@@ -17,7 +17,7 @@ use tokio::{
 };
 
 use super::refusal::Refusal;
-use crate::api::body_patience;
+use crate::api::body_timeout;
 
 /// Unit in which the memory of bodies is counted.
 const UNIT_BYTES: usize = 1 << 10;
@@ -59,7 +59,7 @@ impl BodyReader {
         let begun = Instant::now();
         loop {
             let received = first.len() + joined.len();
-            let late = begun + body_patience(self.idle_timeout, received);
+            let late = begun + body_timeout(self.idle_timeout, received);
             let Some(data) = self.next_data(&mut body, late).await? else { break };
             let length = first.len() + joined.len() + data.len();
             if length as u64 > limit {
@@ -89,8 +89,8 @@ impl BodyReader {
     /// Returns the next piece of a body, or `None` at its end.
     async fn next_data(&self, body: &mut Body, late: Instant) -> Result<Option<Bytes>, Refusal> {
         loop {
-            let patience = self.idle_timeout.min(late.saturating_duration_since(Instant::now()));
-            let frame = timeout(patience, body.frame()).await.map_err(|_| {
+            let time_limit = self.idle_timeout.min(late.saturating_duration_since(Instant::now()));
+            let frame = timeout(time_limit, body.frame()).await.map_err(|_| {
                 Refusal::new(
                     StatusCode::REQUEST_TIMEOUT,
                     "body_timeout",

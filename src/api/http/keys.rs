@@ -29,7 +29,7 @@ use super::{
     watching,
 };
 use crate::{
-    api::reads::{AnswerMemory, NoRoom, Place},
+    api::reads::{AnswerMemory, NoRoom, ReadThread},
     machine::View,
     proto::{
         Delete, KeyRecord, Outcome, Put, Refused,
@@ -154,9 +154,9 @@ async fn newest(
 ) -> Result<(Option<KeyRecord>, Option<AnswerMemory>), Refusal> {
     let place = api.reads.place(view.get_waits(&key), || view.stored_bytes(&key));
     match place.await.map_err(|fatal| api.fail(fatal))? {
-        Place::Here => Ok((view.get(&key).map_err(|fatal| api.fail(fatal))?, None)),
-        Place::Aside(memory) => Ok((api.read_aside(move || view.get(&key)).await?, memory)),
-        Place::OnDisk => Ok((api.read_on_disk(move || view.get(&key)).await?, None)),
+        ReadThread::Here => Ok((view.get(&key).map_err(|fatal| api.fail(fatal))?, None)),
+        ReadThread::Aside(memory) => Ok((api.read_aside(move || view.get(&key)).await?, memory)),
+        ReadThread::OnDisk => Ok((api.read_on_disk(move || view.get(&key)).await?, None)),
     }
 }
 

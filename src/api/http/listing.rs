@@ -34,7 +34,7 @@ use super::{
     Api, RouteLabel,
     keys::REVISION,
     options::{Consistency, Options},
-    pair::Pair,
+    pair::JsonPair,
     refusal::Refusal,
 };
 use crate::{
@@ -56,7 +56,7 @@ const CHUNK_BYTES: usize = 64 << 10;
 const CHUNKS_QUEUED: usize = 2;
 
 /// Time after which a list is aborted because its client takes no chunk. This frees the thread.
-const STALL_PATIENCE: Duration = Duration::from_secs(120);
+const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Maximum number of attempts to read the newest revision, in case it is compacted before the read
 /// begins.
@@ -285,9 +285,9 @@ impl Lines {
         let sent = self.slot.wait(&self.runtime, async {
             tokio::select! {
                 biased;
-                sent = timeout(STALL_PATIENCE, sender.send(piece)) => matches!(sent, Ok(Ok(()))),
+                sent = timeout(STALL_TIMEOUT, sender.send(piece)) => matches!(sent, Ok(Ok(()))),
                 () = handle.until_cut_off() => false,
-                _ = handle.until_accused(true) => false,
+                _ = handle.until_marked_corrupt(true) => false,
             }
         });
         if !sent {
@@ -307,7 +307,7 @@ impl Lines {
         }
         last.extend(refusal.line());
         // A client that has disconnected or takes no data does not get the reason.
-        let sending = timeout(STALL_PATIENCE, self.sender.send(Piece::Broken(last)));
+        let sending = timeout(STALL_TIMEOUT, self.sender.send(Piece::Broken(last)));
         let _gone = self.slot.wait(&self.runtime, sending);
     }
 
@@ -417,7 +417,7 @@ impl Reader {
                 if !lines.begun {
                     lines.begin(revision)?;
                 }
-                lines.line(&Pair { pair, keys_only: listing.keys_only })
+                lines.line(&JsonPair { pair, keys_only: listing.keys_only })
             })();
             outcome.is_ok()
         };

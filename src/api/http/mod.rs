@@ -32,7 +32,7 @@ use tokio::sync::Semaphore;
 
 use super::{
     Limits,
-    auth::{Credentials, Denials, Identities, Reading, Requester},
+    auth::{Credentials, Denials, Identities, ReadGrant, Requester},
     gate::Routed,
     http::target::{Needs, Target},
     reads::{AnswerMemory, NoRoom, ReadSlot, Reads},
@@ -59,20 +59,20 @@ pub(super) use super::http::{
 /// API that acts for one user. Clones share their state.
 #[derive(Clone)]
 pub(super) struct Api {
-    shared: Arc<Shared>,
+    shared: Arc<HttpState>,
     requester: Requester,
 }
 
 impl Deref for Api {
-    type Target = Shared;
+    type Target = HttpState;
 
-    fn deref(&self) -> &Shared {
+    fn deref(&self) -> &HttpState {
         &self.shared
     }
 }
 
 /// State that all handlers share.
-pub(super) struct Shared {
+pub(super) struct HttpState {
     handle: Handle,
     max_request_bytes: u64,
     max_txn_ops: usize,
@@ -99,7 +99,7 @@ impl Api {
         logger: Logger,
     ) -> Self {
         let denials = Denials::new(metrics.clone(), logger.clone());
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(HttpState {
             identities: Identities::new(handle.clone(), limits.authentication),
             denials,
             has_metrics_port: limits.has_metrics_port,
@@ -134,7 +134,7 @@ impl Api {
         view: &View<RocksEngine>,
         key: &[u8],
         range_end: &[u8],
-    ) -> Result<Reading, Refusal> {
+    ) -> Result<ReadGrant, Refusal> {
         Ok(self.requester.may_read(view.auth(), key, range_end)?)
     }
 

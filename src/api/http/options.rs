@@ -22,7 +22,7 @@ pub(super) enum Consistency {
 /// if any are left.
 #[derive(Debug)]
 pub(super) struct Options {
-    left: Vec<Pair>,
+    left: Vec<QueryPair>,
 }
 
 impl Options {
@@ -33,7 +33,7 @@ impl Options {
 
     /// Takes an option. The inner value is the text after its `=`, if it has one.
     fn take(&mut self, name: &str) -> Result<Option<Option<Vec<u8>>>, Refusal> {
-        let is = |pair: &Pair| pair.0 == name.as_bytes();
+        let is = |pair: &QueryPair| pair.0 == name.as_bytes();
         let Some(at) = self.left.iter().position(is) else { return Ok(None) };
         let (_, value) = self.left.swap_remove(at);
         if self.left.iter().any(is) {
@@ -141,9 +141,9 @@ pub(super) fn none(query: Option<&str>) -> Result<(), Refusal> {
     Options::parse(query)?.finish("this request accepts none")
 }
 
-type Pair = (Vec<u8>, Option<Vec<u8>>);
+type QueryPair = (Vec<u8>, Option<Vec<u8>>);
 
-fn pairs(query: Option<&str>) -> Result<Vec<Pair>, Refusal> {
+fn pairs(query: Option<&str>) -> Result<Vec<QueryPair>, Refusal> {
     let Some(query) = query.filter(|query| !query.is_empty()) else { return Ok(Vec::new()) };
     query
         .split('&')

@@ -29,7 +29,7 @@ use crate::{
 };
 
 /// Timeout of the linearizable read that looks for a key which this node has not seen.
-const PATIENCE: Duration = Duration::from_millis(250);
+const TIMEOUT: Duration = Duration::from_millis(250);
 
 const PLAIN_TEXT: &str = "text/plain; charset=utf-8";
 
@@ -116,7 +116,7 @@ impl Check {
             }
             Self::SerializableRead => read_own_state(api),
             Self::LinearizableRead => api.handle.is_ready().await,
-            Self::NonLearner if api.handle.standing().learner => {
+            Self::NonLearner if api.handle.leadership().learner => {
                 Err("etcdserver: rpc not supported for learner".into())
             }
             Self::DataCorruption | Self::NonLearner => Ok(()),
@@ -157,10 +157,10 @@ async fn is_key(api: &Api, key: &Bytes) -> bool {
     {
         return true;
     }
-    if api.handle.standing().leader_id == 0 {
+    if api.handle.leadership().leader_id == 0 {
         return false;
     }
-    match timeout(PATIENCE, api.handle.read()).await {
+    match timeout(TIMEOUT, api.handle.read()).await {
         Ok(Ok(view)) => keys::exists(api, view, key).await,
         Ok(Err(_)) | Err(_) => false,
     }
@@ -201,7 +201,7 @@ fn version(api: &Api) -> Response {
         etcdcluster: &'static str,
         storage: &'static str,
     }
-    let has_joined = api.handle.standing().cluster_id != 0;
+    let has_joined = api.handle.leadership().cluster_id != 0;
     let etcdcluster = if has_joined { ETCD_VERSION } else { "not_decided" };
     json(StatusCode::OK, &Version { etcdserver: ETCD_VERSION, etcdcluster, storage: ETCD_VERSION })
 }
@@ -224,10 +224,10 @@ async fn health(api: &Api, query: &Query) -> Response {
 /// # Errors
 /// The problem, worded as in etcd.
 async fn check_health(api: &Api, query: &Query) -> Result<(), String> {
-    let standing = api.handle.standing();
+    let leadership = api.handle.leadership();
     let concerns = |alarm: &&AlarmMember| {
         // Unlike in etcd, members that the CORRUPT alarm doesn't name continue to serve.
-        (alarm.alarm() != AlarmType::Corrupt || alarm.member_id == standing.member_id)
+        (alarm.alarm() != AlarmType::Corrupt || alarm.member_id == leadership.member_id)
             && !query.has_value("exclude", alarm.alarm().as_str_name())
     };
     if let Some(alarm) = api.handle.alarms().alarms.iter().find(concerns) {
@@ -235,7 +235,7 @@ async fn check_health(api: &Api, query: &Query) -> Result<(), String> {
     }
     let read = if query.has_value("serializable", "true") {
         read_own_state(api)
-    } else if standing.leader_id == 0 {
+    } else if leadership.leader_id == 0 {
         return Err("RAFT NO LEADER".into());
     } else {
         api.handle.is_ready().await

@@ -72,12 +72,12 @@ impl Serialize for Key<'_> {
 }
 
 /// Key with its value and its revisions, serialized as a JSON object.
-pub(super) struct Pair<'a> {
+pub(super) struct JsonPair<'a> {
     pub pair: PairRef<'a>,
     pub keys_only: bool,
 }
 
-impl Serialize for Pair<'_> {
+impl Serialize for JsonPair<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let PairRef { key, value, create_revision, mod_revision, version, lease } = self.pair;
         let mut map = serializer.serialize_map(None)?;
@@ -117,7 +117,7 @@ mod tests {
             lease: -5,
         };
         let json = |pair: PairRef<'_>, keys_only| {
-            serde_json::to_string(&Pair { pair, keys_only }).expect("plain")
+            serde_json::to_string(&JsonPair { pair, keys_only }).expect("plain")
         };
         assert_eq!(
             json(kv("ключ".as_bytes(), b"a\n\"b\"\0"), false),

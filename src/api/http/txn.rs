@@ -15,7 +15,7 @@ use super::{
     keys::REVISION,
     listing::prefix_range,
     options,
-    pair::{Pair, given},
+    pair::{JsonPair, given},
     refusal::{Refusal, from_json, json},
 };
 use crate::proto::{
@@ -355,17 +355,17 @@ struct DoneView<'a> {
 enum ResultView<'a> {
     Put {
         #[serde(skip_serializing_if = "Option::is_none")]
-        prev: Option<Pair<'a>>,
+        prev: Option<JsonPair<'a>>,
     },
     Get {
         count: i64,
         more: bool,
-        kvs: Vec<Pair<'a>>,
+        kvs: Vec<JsonPair<'a>>,
     },
     Delete {
         deleted: i64,
         #[serde(skip_serializing_if = "Vec::is_empty")]
-        prev: Vec<Pair<'a>>,
+        prev: Vec<JsonPair<'a>>,
     },
 }
 
@@ -384,7 +384,7 @@ fn render(done: &TxnResponse, [success, failure]: &[Vec<bool>; 2]) -> Response {
 }
 
 fn result(response: &ResponseOp, keys_only: bool) -> Option<ResultView<'_>> {
-    let pair = |kv| Pair { pair: From::from(kv), keys_only };
+    let pair = |kv| JsonPair { pair: From::from(kv), keys_only };
     Some(match response.response.as_ref()? {
         Answer::ResponsePut(put) => ResultView::Put { prev: put.prev_kv.as_ref().map(pair) },
         Answer::ResponseRange(range) => ResultView::Get {

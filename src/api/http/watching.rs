@@ -147,7 +147,7 @@ pub(super) async fn answer(
     // A watch that starts in the past has not reached this revision yet.
     let first = if start == 0 { writer.progress(revision) } else { writer.silence() };
     let handle = api.handle.clone();
-    let watching = Watching { writer, notices, telling: None, handle, _control: control };
+    let watching = WatchSession { writer, notices, telling: None, handle, _control: control };
     let body = stream::unfold((Some(first), Some(watching)), async |(first, watching)| {
         let mut watching = watching?;
         if let Some(first) = first {
@@ -171,17 +171,17 @@ pub(super) async fn answer(
 }
 
 /// Running watch.
-struct Watching {
+struct WatchSession {
     writer: Writer,
     notices: WatchNotices,
     /// Changes that are partly written.
-    telling: Option<Telling>,
+    telling: Option<EventCursor>,
     handle: Handle,
     /// Dropping this ends the watch.
     _control: WatchControl,
 }
 
-impl Watching {
+impl WatchSession {
     /// Returns the next bytes to send, and whether the stream continues after them.
     async fn next(&mut self) -> (Bytes, bool) {
         if let Some(telling) = self.telling.take() {
@@ -193,7 +193,7 @@ impl Watching {
         let end = |refusal: Refusal| (self.writer.end(&refusal), false);
         match notice {
             Some(Notice::Events { compacted, events, .. }) => {
-                (self.tell(Telling { events, compacted, next: 0 }), true)
+                (self.tell(EventCursor { events, compacted, next: 0 }), true)
             }
             Some(Notice::Progress { revision, .. }) => (self.writer.progress(revision), true),
             Some(Notice::Compacted { .. }) => end(Refused::Compacted.into()),
@@ -204,7 +204,7 @@ impl Watching {
     }
 
     /// Writes the next piece of the changes, and keeps the rest for the next call.
-    fn tell(&mut self, mut telling: Telling) -> Bytes {
+    fn tell(&mut self, mut telling: EventCursor) -> Bytes {
         let piece = self.writer.events(&mut telling);
         self.telling = Some(telling).filter(|telling| telling.next < telling.events.len());
         piece
@@ -223,7 +223,7 @@ impl Watching {
 }
 
 /// Changes that are being written.
-struct Telling {
+struct EventCursor {
     events: Events,
     /// Revision of the last compaction. Previous values are sent only for later changes, because
     /// only these can still be read.
@@ -242,7 +242,7 @@ struct Writer {
 
 impl Writer {
     /// Writes a piece of the changes, with one line or event for each revision.
-    fn events(self, telling: &mut Telling) -> Bytes {
+    fn events(self, telling: &mut EventCursor) -> Bytes {
         let mut bytes = Vec::new();
         let mut last = telling.next.checked_sub(1).map(|last| telling.events[last].revision);
         while bytes.len() < PIECE_BYTES
@@ -434,7 +434,7 @@ mod tests {
     /// Returns all pieces that are written for these events.
     fn written(writer: Writer, events: Vec<Arc<Event>>, compacted: u64) -> Bytes {
         let events = Arc::new(events.into_iter().collect());
-        let mut telling = Telling { events, compacted, next: 0 };
+        let mut telling = EventCursor { events, compacted, next: 0 };
         let mut pieces = Vec::new();
         while telling.next < telling.events.len() {
             pieces.push(writer.events(&mut telling));

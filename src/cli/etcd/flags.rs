@@ -2,7 +2,7 @@
 
 /// Kind of a flag's value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum ValueKind {
     Text,
     /// Switch, which takes its value only after `=`.
     Switch,
@@ -26,29 +26,29 @@ pub(super) enum Effect {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Flag {
     pub name: &'static str,
-    pub kind: Kind,
+    pub kind: ValueKind,
     pub default: &'static str,
     pub effect: Effect,
 }
 
-const fn flag(name: &'static str, kind: Kind, default: &'static str) -> Flag {
+const fn flag(name: &'static str, kind: ValueKind, default: &'static str) -> Flag {
     Flag { name, kind, default, effect: Effect::Used }
 }
 
 const fn text(name: &'static str, default: &'static str) -> Flag {
-    flag(name, Kind::Text, default)
+    flag(name, ValueKind::Text, default)
 }
 
 const fn switch(name: &'static str) -> Flag {
-    flag(name, Kind::Switch, "false")
+    flag(name, ValueKind::Switch, "false")
 }
 
 const fn number(name: &'static str, default: &'static str) -> Flag {
-    flag(name, Kind::Number, default)
+    flag(name, ValueKind::Number, default)
 }
 
 const fn duration(name: &'static str, default: &'static str) -> Flag {
-    flag(name, Kind::Duration, default)
+    flag(name, ValueKind::Duration, default)
 }
 
 const fn ignored(flag: Flag) -> Flag {
@@ -79,9 +79,9 @@ pub(super) const FLAGS: &[Flag] = &[
     text("listen-metrics-urls", ""),
     number("heartbeat-interval", "100"),
     number("election-timeout", "1000"),
-    ignored(flag("initial-election-tick-advance", Kind::Switch, "true")),
-    ignored(flag("pre-vote", Kind::Switch, "true")),
-    ignored(flag("strict-reconfig-check", Kind::Switch, "true")),
+    ignored(flag("initial-election-tick-advance", ValueKind::Switch, "true")),
+    ignored(flag("pre-vote", ValueKind::Switch, "true")),
+    ignored(flag("strict-reconfig-check", ValueKind::Switch, "true")),
     ignored(number("max-learners", "1")),
     ignored(duration("raft-read-timeout", "5s")),
     ignored(duration("raft-write-timeout", "5s")),
@@ -118,7 +118,7 @@ pub(super) const FLAGS: &[Flag] = &[
     ignored(duration("discovery-request-timeout", "5s")),
     ignored(duration("discovery-keepalive-time", "2s")),
     ignored(duration("discovery-keepalive-timeout", "6s")),
-    ignored(flag("discovery-insecure-transport", Kind::Switch, "true")),
+    ignored(flag("discovery-insecure-transport", ValueKind::Switch, "true")),
     ignored(switch("discovery-insecure-skip-tls-verify")),
     ignored(text("discovery-cert", "")),
     ignored(text("discovery-key", "")),
@@ -138,7 +138,7 @@ pub(super) const FLAGS: &[Flag] = &[
     ignored(text("metrics", "basic")),
     ignored(switch("enable-pprof")),
     refused(
-        flag("enable-grpc-gateway", Kind::Switch, "true"),
+        flag("enable-grpc-gateway", ValueKind::Switch, "true"),
         "leave it out: the JSON gateway is always on, under the same rules as gRPC",
     ),
     // All gates have either no counterpart here or are always on.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::flags::{Effect, FLAGS, Flag, Kind, Meaning, meaning};
+use super::flags::{Effect, FLAGS, Flag, Meaning, ValueKind, meaning};
 
 /// Exit codes of etcd: for a flag that cannot be parsed, and for settings that do not fit.
 const SYNTAX: i32 = 2;
@@ -94,7 +94,7 @@ impl Given {
             };
             let value = match value {
                 Some(value) => value,
-                None if flag.kind == Kind::Switch => "true",
+                None if flag.kind == ValueKind::Switch => "true",
                 None => match rest.next() {
                     Some(value) => value,
                     None => return Err(syntax(format!("flag needs an argument: -{name}"))),
@@ -168,17 +168,17 @@ fn parse(flag: &Flag, name: &str, value: &str) -> Result<String, Wrong> {
         syntax(format!("invalid value \"{value}\" for flag -{name}: {why}"))
     };
     match flag.kind {
-        Kind::Text => Ok(value.to_owned()),
-        Kind::Switch => match value {
+        ValueKind::Text => Ok(value.to_owned()),
+        ValueKind::Switch => match value {
             "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok("true".to_owned()),
             "0" | "f" | "F" | "false" | "FALSE" | "False" => Ok("false".to_owned()),
             _ => Err(wrong("parse error")),
         },
-        Kind::Number => match value.parse::<i64>() {
+        ValueKind::Number => match value.parse::<i64>() {
             Ok(number) => Ok(number.to_string()),
             Err(_) => Err(wrong("parse error")),
         },
-        Kind::Duration => {
+        ValueKind::Duration => {
             let has_unit = value.ends_with(|last: char| last.is_ascii_alphabetic());
             let is_zero = value.trim_start_matches('0').is_empty() && !value.is_empty();
             match has_unit || is_zero {

@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// Maximum time to connect to a member of the running cluster.
-const CONNECT_PATIENCE: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Membership of this member at its start.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -143,7 +143,7 @@ impl Joiner {
         runtime.block_on(async {
             let logger = Logger::root(Discard, slog::o!());
             let client =
-                PeerClient::with_tls(CONNECT_PATIENCE, tls::client_config(config, &logger)?)?;
+                PeerClient::with_tls(CONNECT_TIMEOUT, tls::client_config(config, &logger)?)?;
             let mut failures = Vec::new();
             for url in &self.others {
                 match client.hello(url).await {

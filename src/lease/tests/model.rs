@@ -65,7 +65,7 @@ struct Life {
     /// Tick before which the lease must not expire.
     promised: u64,
     /// A term, and the tick before which an expiry proposed in that term must not remove the lease.
-    promised_by: (u64, u64),
+    durable_state_of: (u64, u64),
     /// Moment and tick of the lease's end, and whether it expired.
     died: Option<(u64, u64, bool)>,
 }
@@ -80,7 +80,7 @@ struct Asked {
 /// Counts of events, to check that the model makes them happen.
 #[derive(Debug, Default)]
 struct Seen {
-    promises: u64,
+    durable_state: u64,
     expiries: u64,
     renewals: u64,
     checkpoints: u64,
@@ -183,7 +183,7 @@ impl World {
                         born: self.moment,
                         ttl,
                         promised: self.tick + ttl,
-                        promised_by: (0, 0),
+                        durable_state_of: (0, 0),
                         died: None,
                     });
                 }
@@ -208,7 +208,7 @@ impl World {
             expired = true;
             self.seen.expiries += 1;
             assert!(tick >= life.promised, "lease {id} expired at {tick}: {life:?}");
-            let (term, until) = life.promised_by;
+            let (term, until) = life.durable_state_of;
             assert!(expire.term != term || tick >= until, "lease {id} at {tick}: {life:?}");
         }
         life.died = Some((moment, tick, expired));
@@ -230,14 +230,14 @@ impl World {
             assert!(!is_there, "lease {id} was said not to exist");
             return;
         }
-        self.seen.promises += 1;
+        self.seen.durable_state += 1;
         let Some(life) = at_arrival else {
             assert!(since, "lease {id} was gone and was said to exist");
             return;
         };
         let until = tick + life.ttl;
         life.promised = life.promised.max(until);
-        life.promised_by = (term, self.tick + life.ttl);
+        life.durable_state_of = (term, self.tick + life.ttl);
         if let Some((_, died, true)) = life.died
             && !since
         {
@@ -519,7 +519,7 @@ fn no_lease_expires_before_the_time_promised_to_its_client() {
             world.seen
         });
         let Ok(seen) = run else { panic!("seed {seed}") };
-        total.promises += seen.promises;
+        total.durable_state += seen.durable_state;
         total.expiries += seen.expiries;
         total.renewals += seen.renewals;
         total.checkpoints += seen.checkpoints;
@@ -527,7 +527,7 @@ fn no_lease_expires_before_the_time_promised_to_its_client() {
         total.absent += seen.absent;
         total.void += seen.void;
     }
-    let Seen { promises, expiries, renewals, checkpoints, elections, absent, void } = total;
-    let all = [promises, expiries, renewals, checkpoints, elections, absent, void];
+    let Seen { durable_state, expiries, renewals, checkpoints, elections, absent, void } = total;
+    let all = [durable_state, expiries, renewals, checkpoints, elections, absent, void];
     assert!(all.iter().all(|count| *count > 20), "the model is too calm: {total:?}");
 }

@@ -10,9 +10,9 @@ use crate::{
     error::Fatal,
     machine::{
         AppliedEntry, Auth, TokenChange, alarms, answer, auth, command, compaction, kv, leases,
-        members::{self, Ruling},
+        members::{self, Decision},
         stop::{Stop, Stopped},
-        store::cache::Ahead,
+        store::cache::Prefetched,
         txn,
         writes::Writes,
     },
@@ -48,7 +48,7 @@ impl<'a> Decoded<'a> {
 /// An apply batch under construction.
 pub(super) struct Step<'a, E> {
     pub machine: &'a StateMachine<E>,
-    pub writes: Writes<'a, Ahead<'a, E>>,
+    pub writes: Writes<'a, Prefetched<'a, E>>,
     pub position: LogPosition,
     /// Members after the entries so far, if they changed.
     pub members: Option<Members>,
@@ -70,7 +70,7 @@ pub(super) struct Step<'a, E> {
 }
 
 impl<'a, E: Engine> Step<'a, E> {
-    pub fn new(machine: &'a StateMachine<E>, ahead: &'a Ahead<'a, E>) -> Self {
+    pub fn new(machine: &'a StateMachine<E>, ahead: &'a Prefetched<'a, E>) -> Self {
         Self {
             machine,
             writes: Writes::remembering(ahead, machine.applied),
@@ -314,7 +314,7 @@ impl<'a, E: Engine> Step<'a, E> {
     }
 
     /// Applies a ruling to the members. Returns its outcome and whether it changed anything.
-    fn rule(&mut self, (outcome, after): Ruling) -> (Outcome, bool) {
+    fn rule(&mut self, (outcome, after): Decision) -> (Outcome, bool) {
         let changed = after.is_some();
         if changed {
             self.members = after;

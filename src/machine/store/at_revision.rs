@@ -17,14 +17,14 @@ use crate::{
 };
 
 /// Position of a change: revision and sub-revision.
-pub(in crate::machine) type Place = (u64, u32);
+pub(in crate::machine) type ChangePosition = (u64, u32);
 
 /// Returns the state of a key at `revision`. The key's newest change is at `newest`, which is after
 /// `revision`.
 pub(in crate::machine) fn walk_back(
     reader: &impl Reader,
     key: &[u8],
-    newest: Place,
+    newest: ChangePosition,
     revision: u64,
 ) -> Result<Option<KeyRecord>, Fatal> {
     let mut change = change_of(reader, key, newest)?;
@@ -78,8 +78,8 @@ pub(in crate::machine) fn first_sample(
     reader: &impl Reader,
     key: &[u8],
     revision: u64,
-    newest: Place,
-) -> Result<Option<Place>, Fatal> {
+    newest: ChangePosition,
+) -> Result<Option<ChangePosition>, Fatal> {
     let first = if mutant!(WalkFromWrongSample) { 0 } else { revision.saturating_add(1) };
     let from = keys::history(key, first, 0);
     let to = keys::history(key, newest.0, newest.1);
@@ -93,7 +93,7 @@ pub(in crate::machine) fn first_sample(
 pub(in crate::machine) fn change_of(
     reader: &impl Reader,
     key: &[u8],
-    place: Place,
+    place: ChangePosition,
 ) -> Result<Change, Fatal> {
     let (revision, sub) = place;
     let change: Option<Change> =

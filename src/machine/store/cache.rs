@@ -10,8 +10,8 @@ use bytes::Bytes;
 
 use super::{
     cache_shards::CacheShards,
-    large_values::{self, Pointer, Whole},
-    seqlock::Reading,
+    large_values::{self, Pointer, ValueResolver},
+    seqlock::OptimisticRead,
 };
 use crate::{
     error::Fatal,
@@ -32,20 +32,20 @@ const MAX_AHEAD_BYTES: usize = 1 << 20;
 /// Clones share one cache.
 #[derive(Debug, Clone)]
 pub(in crate::machine) struct RecordCache<E> {
-    engine: Whole<E>,
+    engine: ValueResolver<E>,
     records: Arc<CacheShards>,
 }
 
 impl<E: Engine> RecordCache<E> {
     /// Creates an empty cache.
     pub fn new(engine: E) -> Self {
-        Self { engine: Whole(engine), records: Arc::new(CacheShards::new()) }
+        Self { engine: ValueResolver(engine), records: Arc::new(CacheShards::new()) }
     }
 
     /// Creates an empty cache with at most `shard_bytes` in each shard.
     #[cfg(test)]
     pub fn with(engine: E, shard_bytes: usize) -> Self {
-        Self { engine: Whole(engine), records: Arc::new(CacheShards::with(shard_bytes)) }
+        Self { engine: ValueResolver(engine), records: Arc::new(CacheShards::with(shard_bytes)) }
     }
 
     pub fn engine(&self) -> &E {
@@ -53,7 +53,7 @@ impl<E: Engine> RecordCache<E> {
     }
 
     /// Returns a reader of the database that resolves pointers to whole records.
-    pub fn whole(&self) -> &Whole<E> {
+    pub fn whole(&self) -> &ValueResolver<E> {
         &self.engine
     }
 
@@ -98,7 +98,7 @@ impl<E: Engine> RecordCache<E> {
         keys: impl Iterator<Item = &'a Bytes>,
         counted: impl Iterator<Item = &'a Bytes>,
         since: u64,
-    ) -> Result<Ahead<'_, E>, Fatal> {
+    ) -> Result<Prefetched<'_, E>, Fatal> {
         let mut unknown: Vec<(&Bytes, bool)> =
             self.records.unknown(keys).into_iter().map(|key| (key, false)).collect();
         let mut numbers = Vec::new();
@@ -134,19 +134,19 @@ impl<E: Engine> RecordCache<E> {
             looked_up.extend(whole.into_iter().zip(records));
         }
         numbers.sort_unstable_by(|(one, _), (other, _)| one.cmp(other));
-        Ok(Ahead { store: self, looked_up, numbers })
+        Ok(Prefetched { store: self, looked_up, numbers })
     }
 
     /// Returns a reader of the database for use inside
     /// [`SeqLock::read`](super::seqlock::SeqLock::read).
-    pub fn as_of<'a>(&'a self, reading: &'a Reading<'a>) -> AsOf<'a, E> {
+    pub fn as_of<'a>(&'a self, reading: &'a OptimisticRead<'a>) -> AsOf<'a, E> {
         AsOf { store: self, reading }
     }
 }
 
 /// Reader of the database for the state machine while it builds the next batch.
 #[derive(Debug)]
-pub(in crate::machine) struct Ahead<'a, E> {
+pub(in crate::machine) struct Prefetched<'a, E> {
     store: &'a RecordCache<E>,
     /// Prefetched records by key, ascending; `None` for a key without a record. They are not in the
     /// cache yet, because the batch is about to replace most of them.
@@ -155,14 +155,14 @@ pub(in crate::machine) struct Ahead<'a, E> {
     numbers: Vec<(Bytes, KeyRecord)>,
 }
 
-impl<E: Engine> Remembers for Ahead<'_, E> {
+impl<E: Engine> Remembers for Prefetched<'_, E> {
     fn numbers(&self, key: &[u8]) -> Option<KeyRecord> {
         let place = self.numbers.binary_search_by(|(known, _)| known[..].cmp(key)).ok()?;
         Some(self.numbers[place].1.clone())
     }
 }
 
-impl<E> Ahead<'_, E> {
+impl<E> Prefetched<'_, E> {
     /// Adds the prefetched records that the batch does not write to the cache: many transactions
     /// may compare the same key. Call this before the batch is written.
     pub fn remember_unwritten(self, batch: &Batch) {
@@ -186,7 +186,7 @@ impl<E> Ahead<'_, E> {
     }
 }
 
-impl<E: Engine> Reader for Ahead<'_, E> {
+impl<E: Engine> Reader for Prefetched<'_, E> {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, Fatal> {
         let RecordCache { engine, records } = self.store;
         if family != Family::Current {
@@ -227,7 +227,7 @@ impl<E: Engine> Reader for Ahead<'_, E> {
 /// meanwhile.
 pub(in crate::machine) struct AsOf<'a, E> {
     store: &'a RecordCache<E>,
-    reading: &'a Reading<'a>,
+    reading: &'a OptimisticRead<'a>,
 }
 
 impl<E: Engine> Reader for AsOf<'_, E> {
@@ -413,8 +413,9 @@ mod tests {
         before.put(Family::Current, "a", "1");
         engine.write(before, false).unwrap();
         let recent = RecordCache::with(engine, 1_000);
-        let read =
-            |reading: &Reading<'_>| recent.as_of(reading).get(Family::Current, b"a").unwrap();
+        let read = |reading: &OptimisticRead<'_>| {
+            recent.as_of(reading).get(Family::Current, b"a").unwrap()
+        };
         let late = epoch.read(|reading| {
             epoch.begin();
             epoch.end(2, 0);

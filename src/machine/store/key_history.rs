@@ -10,7 +10,7 @@ use std::{collections::VecDeque, ops::Range};
 use prost::Message as _;
 
 use super::{
-    at_revision::{self, Place},
+    at_revision::{self, ChangePosition},
     decode,
     read_view::ReadView,
 };
@@ -65,7 +65,7 @@ pub(in crate::machine) fn changes_of<R: Reader>(
 
 /// Returns the position of the newest change of a key, or `None` if that is a deletion that is
 /// compacted away.
-fn newest(reader: &impl Reader, key: &[u8]) -> Result<Option<Place>, Fatal> {
+fn newest(reader: &impl Reader, key: &[u8]) -> Result<Option<ChangePosition>, Fatal> {
     if let Some(record) = decode::read::<KeyRecord>(reader, Family::Current, key)? {
         return Ok(Some((record.mod_revision, record.sub)));
     }
@@ -111,7 +111,12 @@ impl<R: Reader> Chain<'_, R> {
     /// Returns the changes in a range of revisions, found on the way back from `last`, which is the
     /// last of them or a later one. Keeps about `max_bytes` of the earliest changes, and at least
     /// one revision.
-    fn back(&self, last: Place, revisions: Range<u64>, max_bytes: usize) -> Result<Found, Fatal> {
+    fn back(
+        &self,
+        last: ChangePosition,
+        revisions: Range<u64>,
+        max_bytes: usize,
+    ) -> Result<Found, Fatal> {
         let mut found = Found { revisions: VecDeque::new(), bytes: 0, end: revisions.end };
         let mut place = last;
         while place.0 >= revisions.start {

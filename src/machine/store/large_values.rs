@@ -5,7 +5,7 @@
 //! lists the pointer. Compacted changes are dropped some day. Before that, records that are still
 //! the newest of their keys are copied back into `current`.
 //!
-//! Pointers are local to a member. Readers that use [`Whole`] do not see them.
+//! Pointers are local to a member. Readers that use [`ValueResolver`] do not see them.
 
 use std::{
     collections::BTreeMap,
@@ -51,12 +51,12 @@ pub(in crate::machine) const MAX_BYTES: usize = 1 + 10 + 6 * 11;
 
 /// Position of a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::machine) struct Place {
+pub(in crate::machine) struct ValuePosition {
     revision: u64,
     sub: u32,
 }
 
-impl Place {
+impl ValuePosition {
     fn key(self) -> [u8; 12] {
         keys::change(self.revision, self.sub)
     }
@@ -69,7 +69,7 @@ pub(in crate::machine) struct Pointer {
     pub record_bytes: usize,
     /// The record with an empty value.
     pub numbers: KeyRecord,
-    place: Place,
+    place: ValuePosition,
 }
 
 /// Replaces records in a batch by pointers, if they have at least `from_bytes` bytes and their
@@ -101,8 +101,8 @@ pub(in crate::machine) fn point(batch: &mut Batch, from_bytes: usize) {
 /// Copies records out of the changes in a range of revisions into `current`, where they are still
 /// the newest of their keys: about `max_bytes` of them. Returns the batch and a revision. Once the
 /// batch is written, no pointer refers to a change before that revision.
-pub(in crate::machine) fn settle<R: Reader + Sync>(
-    reader: &Whole<R>,
+pub(in crate::machine) fn relocate<R: Reader + Sync>(
+    reader: &ValueResolver<R>,
     revisions: Range<u64>,
     max_bytes: usize,
 ) -> Result<(Batch, u64), Fatal> {
@@ -121,7 +121,7 @@ pub(in crate::machine) fn settle<R: Reader + Sync>(
             if bytes >= max_bytes {
                 return Ok((batch, revision));
             }
-            if let Some(pointer) = newest.remove(&Place { revision, sub }) {
+            if let Some(pointer) = newest.remove(&ValuePosition { revision, sub }) {
                 let record = reader.follow(&key, pointer)?;
                 bytes += record.len();
                 batch.put(Family::Current, key, record);
@@ -134,9 +134,9 @@ pub(in crate::machine) fn settle<R: Reader + Sync>(
 
 /// Reader of the state database that resolves pointers to whole records.
 #[derive(Debug, Clone)]
-pub(in crate::machine) struct Whole<R>(pub R);
+pub(in crate::machine) struct ValueResolver<R>(pub R);
 
-impl<R: Reader> Whole<R> {
+impl<R: Reader> ValueResolver<R> {
     /// Returns the record for a row of `current`, which is the record itself or a pointer.
     pub fn follow(&self, key: &[u8], row: Bytes) -> Result<Bytes, Fatal> {
         if !is_pointer(&row) {
@@ -148,13 +148,13 @@ impl<R: Reader> Whole<R> {
         record_of(key, place, self.0.get(Family::Changes, &place.key())?)
     }
 
-    /// Like [`Whole::follow`], for the rows of ascending keys.
+    /// Like [`ValueResolver::follow`], for the rows of ascending keys.
     pub fn follow_all(&self, keys: &[Bytes], rows: &mut [Option<Bytes>]) -> Result<(), Fatal> {
         let pointers = rows.iter().enumerate().filter_map(|(at, row)| {
             let pointer = Pointer::read(row.as_ref()?)?;
             Some((pointer.place, at))
         });
-        let mut pointers: Vec<(Place, usize)> = pointers.collect();
+        let mut pointers: Vec<(ValuePosition, usize)> = pointers.collect();
         pointers.sort_unstable();
         let places: Vec<Bytes> =
             pointers.iter().map(|(place, _)| Bytes::copy_from_slice(&place.key())).collect();
@@ -169,7 +169,7 @@ impl<R: Reader> Whole<R> {
 
     /// Returns the pointers that the index entries in `notes` list, by the position of the change.
     /// Keys that have changed since are missing.
-    fn pointers(&self, notes: &[Pair]) -> Result<BTreeMap<Place, Bytes>, Fatal> {
+    fn pointers(&self, notes: &[Pair]) -> Result<BTreeMap<ValuePosition, Bytes>, Fatal> {
         let mut keys: Vec<Bytes> = notes.iter().map(|(_, key)| key.clone()).collect();
         keys.sort_unstable();
         keys.dedup();
@@ -178,7 +178,7 @@ impl<R: Reader> Whole<R> {
     }
 }
 
-impl<R: Reader + Sync> Reader for Whole<R> {
+impl<R: Reader + Sync> Reader for ValueResolver<R> {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, Fatal> {
         match self.0.get(family, key)? {
             Some(row) if family == Family::Current => self.follow(key, row).map(Some),
@@ -253,7 +253,7 @@ impl<R: Reader + Sync> Reader for Whole<R> {
 }
 
 /// Returns the pointer for a record of at least `from_bytes` bytes, and the position of its change.
-fn pointer_to(record: &[u8], from_bytes: usize) -> Option<(Bytes, Place)> {
+fn pointer_to(record: &[u8], from_bytes: usize) -> Option<(Bytes, ValuePosition)> {
     if record.len() < from_bytes {
         return None;
     }
@@ -284,15 +284,15 @@ impl Pointer {
         let mut rest = row.strip_prefix(&[POINTER])?;
         let record_bytes = usize::try_from(decode_varint(&mut rest).ok()?).ok()?;
         let numbers = KeyRecord::decode(rest).ok().filter(Record::is_possible)?;
-        let place = Place { revision: numbers.mod_revision, sub: numbers.sub };
+        let place = ValuePosition { revision: numbers.mod_revision, sub: numbers.sub };
         Some(Self { record_bytes, numbers, place })
     }
 }
 
 /// Returns the record of a key from the change that its pointer refers to.
-fn record_of(key: &[u8], place: Place, change: Option<Bytes>) -> Result<Bytes, Fatal> {
+fn record_of(key: &[u8], place: ValuePosition, change: Option<Bytes>) -> Result<Bytes, Fatal> {
     change.and_then(|change| record_in(&change, key)).ok_or_else(|| {
-        let Place { revision, sub } = place;
+        let ValuePosition { revision, sub } = place;
         let why = format!("it points to change {revision}.{sub}, which has no record of this key");
         decode::damaged(Family::Current, key, &why)
     })

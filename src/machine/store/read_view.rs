@@ -91,21 +91,21 @@ impl<'a, R: Reader> ReadView<'a, R> {
     }
 
     /// Returns the keys at a revision; 0 and below mean the newest.
-    pub fn at(&self, revision: i64) -> Stopped<At<'a, R>> {
+    pub fn at(&self, revision: i64) -> Stopped<RevisionReader<'a, R>> {
         self.check(revision)?;
         let past = u64::try_from(revision).ok().filter(|&past| past != 0 && past < self.revision);
         let newest = self.newest();
-        Ok(At { past: past.or(newest.past), ..newest })
+        Ok(RevisionReader { past: past.or(newest.past), ..newest })
     }
 
     /// Returns the keys at the revision of the store.
-    pub fn newest(&self) -> At<'a, R> {
-        At { reader: self.reader, past: self.is_deleting.then_some(self.revision) }
+    pub fn newest(&self) -> RevisionReader<'a, R> {
+        RevisionReader { reader: self.reader, past: self.is_deleting.then_some(self.revision) }
     }
 }
 
 /// The keys at one revision.
-pub(in crate::machine) struct At<'a, R> {
+pub(in crate::machine) struct RevisionReader<'a, R> {
     reader: &'a R,
     /// The revision, if it differs from that of the newest records.
     past: Option<u64>,
@@ -113,7 +113,7 @@ pub(in crate::machine) struct At<'a, R> {
 
 type Records<'a> = Box<dyn Iterator<Item = Result<(Bytes, KeyRecord), Fatal>> + 'a>;
 
-impl<'a, R: Reader> At<'a, R> {
+impl<'a, R: Reader> RevisionReader<'a, R> {
     /// Returns the selected keys that existed, with their states, ascending.
     pub fn records(&self, keys: &Keys) -> Records<'a> {
         match keys {
@@ -163,7 +163,7 @@ impl<'a, R: Reader> At<'a, R> {
         end
     }
 
-    /// Like [`At::visit`], at a past revision.
+    /// Like [`RevisionReader::visit`], at a past revision.
     fn visit_past<B>(
         &self,
         range: KeyRange,

@@ -102,21 +102,21 @@ impl SeqLock {
     }
 
     /// Runs an optimistic read. Returns `None` if a batch was being written meanwhile.
-    pub fn read<T>(&self, read: impl FnOnce(&Reading<'_>) -> T) -> Option<T> {
+    pub fn read<T>(&self, read: impl FnOnce(&OptimisticRead<'_>) -> T) -> Option<T> {
         let count = self.count.load(Ordering::SeqCst);
         if !count.is_multiple_of(2) {
             return None;
         }
         let revision = self.revision.load(Ordering::SeqCst);
         let compacted = self.compacted.load(Ordering::SeqCst);
-        let reading = Reading { epoch: self, count, revision, compacted };
+        let reading = OptimisticRead { epoch: self, count, revision, compacted };
         let read = read(&reading);
         reading.holds().then_some(read)
     }
 }
 
 /// An optimistic read in progress.
-pub(in crate::machine) struct Reading<'a> {
+pub(in crate::machine) struct OptimisticRead<'a> {
     epoch: &'a SeqLock,
     count: u64,
     /// Revision of the store.
@@ -125,7 +125,7 @@ pub(in crate::machine) struct Reading<'a> {
     pub compacted: u64,
 }
 
-impl Reading<'_> {
+impl OptimisticRead<'_> {
     /// Returns whether the read is still valid: no batch has begun since its start.
     pub fn holds(&self) -> bool {
         self.epoch.count.load(Ordering::SeqCst) == self.count

@@ -1,7 +1,7 @@
 use crate::{
     machine::{
         cluster_id, conf_state, founding_members, member,
-        members::{self, Ruling},
+        members::{self, Decision},
     },
     proto::{
         AddMember, BindIncarnation, FoundingRecord, Member, Members, SetClientUrl, SetPeerUrl,
@@ -17,35 +17,35 @@ fn with_learner() -> Members {
     changed(members::add(&founding_members(&founding()), &learner)).1
 }
 
-fn changed((outcome, after): Ruling) -> (Member, Members) {
+fn changed((outcome, after): Decision) -> (Member, Members) {
     let Is::Member(member) = result(&outcome) else { panic!("{outcome:?}") };
     (member, after.expect("members that change"))
 }
 
-fn unchanged((outcome, after): Ruling) -> Member {
+fn unchanged((outcome, after): Decision) -> Member {
     assert_eq!(after, None);
     let Is::Member(member) = result(&outcome) else { panic!("{outcome:?}") };
     member
 }
 
-fn conflict((outcome, after): Ruling) -> String {
+fn conflict((outcome, after): Decision) -> String {
     assert_eq!(after, None);
     let Is::Conflict(why) = result(&outcome) else { panic!("{outcome:?}") };
     why
 }
 
-fn not_found((outcome, after): Ruling) -> u64 {
+fn not_found((outcome, after): Decision) -> u64 {
     assert_eq!(after, None);
     let Is::MemberNotFound(id) = result(&outcome) else { panic!("{outcome:?}") };
     id
 }
 
-fn adding(members: &Members, id: u64, peer_url: &str) -> Ruling {
+fn adding(members: &Members, id: u64, peer_url: &str) -> Decision {
     let peer_url = peer_url.to_owned();
     members::add(members, &AddMember { id, peer_url, promote_when_caught_up: false })
 }
 
-fn binding(members: &Members, id: u64, incarnation: u64) -> Ruling {
+fn binding(members: &Members, id: u64, incarnation: u64) -> Decision {
     members::bind_incarnation(members, &BindIncarnation { id, incarnation })
 }
 

@@ -12,7 +12,7 @@ use crate::{
         StateMachine, command,
         store::{
             encode::{self, tests::any_record},
-            large_values::{POINTED_BYTES, Whole, point},
+            large_values::{POINTED_BYTES, ValueResolver, point},
         },
     },
     proto::{
@@ -95,14 +95,14 @@ fn a_large_value_is_stored_once_and_outlives_its_change() {
         (count(Family::Changes), bytes(machine, Family::Current) / POINTED_BYTES)
     };
     assert_eq!(left(&machine), (4, 0));
-    assert!(machine.settle(1).unwrap());
+    assert!(machine.relocate(1).unwrap());
     assert_eq!(left(&machine), (4, 1), "it is not worth a flush yet");
     // A restarted state machine continues from here.
     let mut machine = StateMachine::open(machine.engine().clone()).unwrap();
     assert_eq!(left(&machine), (2, 1));
-    assert!(!machine.is_settled() && !machine.settle(usize::MAX).unwrap());
+    assert!(!machine.is_relocated() && !machine.relocate(usize::MAX).unwrap());
     assert_eq!(left(&machine), (1, 2));
-    assert!(machine.is_settled());
+    assert!(machine.is_relocated());
 }
 
 #[test]
@@ -111,12 +111,12 @@ fn writes_relocate_a_proportional_share_of_large_values() {
     let puts = |from: u8| (from..from + 50).map(|key| put(&[key], &large(key))).collect();
     apply(&mut machine, puts(0));
     apply(&mut machine, vec![compact(51)]);
-    assert!(!machine.is_settled());
+    assert!(!machine.is_relocated());
     for from in [50, 100] {
         apply(&mut machine, puts(from));
-        machine.settle_for_written().unwrap();
+        machine.relocate_for_written().unwrap();
     }
-    assert!(machine.is_settled());
+    assert!(machine.is_relocated());
 }
 
 #[test]
@@ -126,7 +126,7 @@ fn a_small_value_does_not_keep_the_large_one_that_it_replaced() {
     apply(&mut machine, vec![compact(3), put(b"a", &large(2))]);
     // The change contains both values.
     assert!(stored(machine.engine(), Family::Changes).1 > 100 * POINTED_BYTES);
-    let whole = Whole(machine.engine().clone());
+    let whole = ValueResolver(machine.engine().clone());
     let record = whole.get(Family::Current, b"a").unwrap().unwrap();
     assert!(record.try_into_mut().is_ok_and(|own| own.capacity() < 2 * POINTED_BYTES));
 }
@@ -164,7 +164,7 @@ fn a_reader_keeps_the_changes_that_hold_its_values() {
     let streamed = view.stream(&all_keys(0), &mut |pair| {
         if seen.is_empty() {
             apply(&mut machine, vec![compact(7)]);
-            assert!(!machine.settle(usize::MAX).unwrap());
+            assert!(!machine.relocate(usize::MAX).unwrap());
             machine.flush().unwrap();
             machine.engine().compact();
         }
@@ -213,7 +213,7 @@ proptest! {
         engine.write(batch, false).unwrap();
         let is_pointed = engine.get(Family::Current, b"a").unwrap().unwrap() != rows.record;
         prop_assert_eq!(is_pointed, rows.record.len() >= from_bytes);
-        let whole = Whole(engine);
+        let whole = ValueResolver(engine);
         prop_assert_eq!(whole.get(Family::Current, b"a").unwrap(), Some(rows.record));
     }
 }

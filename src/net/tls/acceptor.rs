@@ -47,9 +47,9 @@ const SPEAKS_HTTPS: &str = "{\"error\":{\"code\":\"https_required\",\"message\":
 
 /// Accepts the connections of one listener: with TLS, without, or both. Clones share their state.
 #[derive(Clone)]
-pub struct Acceptor(Arc<Shared>);
+pub struct Acceptor(Arc<AcceptorState>);
 
-struct Shared {
+struct AcceptorState {
     side: Side,
     /// `None` if the listener has no certificate.
     tls: Option<Tls>,
@@ -165,7 +165,7 @@ impl Acceptor {
 
     fn with(side: Side, tls: Option<Tls>, plain: bool, logger: Logger) -> Self {
         let (plain, rejections) = (watch::Sender::new(plain), Burst::default());
-        Self(Arc::new(Shared { side, tls, plain, rejections, logger }))
+        Self(Arc::new(AcceptorState { side, tls, plain, rejections, logger }))
     }
 
     /// Returns whether the listener speaks TLS.

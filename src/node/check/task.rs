@@ -39,7 +39,7 @@ const DELIVERY_PAUSE: Duration = Duration::from_secs(1);
 pub(in crate::node) const MAX_WAITING_REPORTS: usize = 64;
 
 /// Inputs of the tasks.
-pub(in crate::node) struct Checking {
+pub(in crate::node) struct CheckInputs {
     /// Newest mark applied on this member.
     pub applied: watch::Receiver<Option<Marked>>,
     /// Hash of this member's state at the newest mark that it hashed.
@@ -55,11 +55,11 @@ impl Parts {
     pub(in crate::node) fn start_checking(
         self: &Arc<Self>,
         running: Arc<Running>,
-        checking: Checking,
+        checking: CheckInputs,
     ) {
         let parts = Arc::clone(self);
         tokio::spawn(async move {
-            let Checking { applied, own, reports, busy } = checking;
+            let CheckInputs { applied, own, reports, busy } = checking;
             let checked = async {
                 tokio::join!(
                     parts.propose_marks(&running, applied.clone(), &busy),
@@ -186,12 +186,12 @@ impl Parts {
                      persists"
                 );
             }
-            Verdict::Accused(member) => self.accuse(member).await,
+            Verdict::MarkedCorrupt(member) => self.mark_corrupt(member).await,
         }
     }
 
     /// Raises the CORRUPT alarm, which keeps a member from serving.
-    async fn accuse(&self, member: u64) {
+    async fn mark_corrupt(&self, member: u64) {
         if machine::is_marked_corrupt(&self.handle.alarms(), member) {
             return;
         }

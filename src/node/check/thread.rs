@@ -14,7 +14,7 @@ use slog::Logger;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
-use super::task::{Checking, MAX_WAITING_REPORTS};
+use super::task::{CheckInputs, MAX_WAITING_REPORTS};
 use crate::{
     check::Report,
     error::Fatal,
@@ -84,7 +84,7 @@ pub(in crate::node) struct Wiring {
     pub thread: CheckThread,
     /// Receives the reports of all members.
     pub reports: mpsc::Sender<Report>,
-    pub checking: Checking,
+    pub checking: CheckInputs,
 }
 
 impl Wiring {
@@ -106,7 +106,7 @@ impl Wiring {
             logger,
         };
         let marks = Marks { hashing, applied: applied_sender };
-        let checking = Checking { applied, own, reports, busy };
+        let checking = CheckInputs { applied, own, reports, busy };
         Self { marks, thread, reports: reports_sender, checking }
     }
 }

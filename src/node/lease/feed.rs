@@ -17,11 +17,11 @@ const MAX_CHANGES: usize = 1 << 16;
 /// a bounded number of changes. Clones share it.
 #[derive(Debug, Clone, Default)]
 pub(in crate::node) struct LeaseFeed {
-    shared: Arc<Shared>,
+    shared: Arc<FeedState>,
 }
 
 #[derive(Debug, Default)]
-struct Shared {
+struct FeedState {
     // A lock because the raft task and the apply thread write, and the keeper's task reads. Held
     // only to append or to take out.
     news: Mutex<News>,

@@ -30,7 +30,7 @@ const MAX_RUN: usize = 4096;
 
 /// Question to the lease keeper, with the channel for its reply.
 #[derive(Debug)]
-pub(in crate::node) struct Asking {
+pub(in crate::node) struct KeeperQuery {
     pub id: i64,
     pub question: Question,
     pub reply: oneshot::Sender<Reply>,
@@ -39,7 +39,7 @@ pub(in crate::node) struct Asking {
 pub(in crate::node) struct LeasePump {
     keeper: Keeper,
     feed: LeaseFeed,
-    questions: mpsc::Receiver<Asking>,
+    questions: mpsc::Receiver<KeeperQuery>,
     running: Arc<Running>,
     handle: Handle,
     metrics: Metrics,
@@ -54,7 +54,7 @@ impl LeasePump {
     pub fn new(
         keeper: Keeper,
         feed: LeaseFeed,
-        questions: mpsc::Receiver<Asking>,
+        questions: mpsc::Receiver<KeeperQuery>,
         running: Arc<Running>,
         handle: Handle,
         metrics: Metrics,
@@ -105,9 +105,9 @@ impl LeasePump {
         }
     }
 
-    fn take_in(&mut self, asking: Asking) -> Event {
+    fn take_in(&mut self, asking: KeeperQuery) -> Event {
         self.last_ticket += 1;
-        let Asking { id, question, reply } = asking;
+        let KeeperQuery { id, question, reply } = asking;
         self.askers.insert(self.last_ticket, reply);
         Event::Ask { ticket: self.last_ticket, id, question }
     }

@@ -10,7 +10,7 @@ use tokio::{
 
 use super::{
     feed::LeaseFeed,
-    pump::{Asking, LeasePump},
+    pump::{KeeperQuery, LeasePump},
 };
 use crate::{
     error::Rejected,
@@ -146,7 +146,7 @@ async fn ask_own(
     deadline: Instant,
 ) -> Result<Reply, ForwardError> {
     let (reply, answer) = oneshot::channel();
-    match running.leases.try_send(Asking { id, question, reply }) {
+    match running.leases.try_send(KeeperQuery { id, question, reply }) {
         Ok(()) => {}
         Err(TrySendError::Full(_)) => {
             let why = "too many leases are being renewed; try again later".to_owned();
@@ -172,7 +172,7 @@ impl Parts {
         self: &Arc<Self>,
         running: Arc<Running>,
         feed: LeaseFeed,
-        questions: tokio::sync::mpsc::Receiver<Asking>,
+        questions: tokio::sync::mpsc::Receiver<KeeperQuery>,
     ) {
         let options = Options {
             tick: self.config.heartbeat_interval.max(Duration::from_nanos(1)),

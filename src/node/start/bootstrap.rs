@@ -43,7 +43,7 @@ const MAX_DECLINED: usize = 1024;
 
 /// Agreements of this founder, and its knowledge of the others.
 #[derive(Debug)]
-pub(in crate::node) struct Founding {
+pub(in crate::node) struct Bootstrap {
     id: u64,
     founders: Vec<ClusterEntry>,
     agreement: Agreement,
@@ -76,7 +76,7 @@ pub(in crate::node) enum Step {
     Found(FoundingRecord),
 }
 
-impl Founding {
+impl Bootstrap {
     pub fn new(id: u64, founders: Vec<ClusterEntry>, agreement: Agreement) -> Self {
         Self { id, founders, agreement, heard: BTreeMap::new() }
     }

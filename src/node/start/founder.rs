@@ -7,7 +7,7 @@ use std::{
 
 use parking_lot::Mutex;
 
-use super::bootstrap::{Founding, Heard, Step};
+use super::bootstrap::{Bootstrap, Heard, Step};
 use crate::{
     config::Config,
     error::Fatal,
@@ -27,7 +27,7 @@ pub(in crate::node) struct Founder {
     has_asked: AtomicBool,
     // A lock because peers ask while the forming task continues. Held during disk writes, so that
     // no peer learns of a change that a crash could undo.
-    founding: Mutex<Founding>,
+    founding: Mutex<Bootstrap>,
 }
 
 impl Founder {
@@ -42,7 +42,7 @@ impl Founder {
         recovered: &Recovered,
     ) -> Result<Self, Fatal> {
         let agreement = Agreement::read(&raft, incarnation, recovered)?;
-        let founding = Mutex::new(Founding::new(config.id, config.cluster.clone(), agreement));
+        let founding = Mutex::new(Bootstrap::new(config.id, config.cluster.clone(), agreement));
         let joins = config.join || recovered.identity.is_some();
         Ok(Self { raft, joins, has_asked: AtomicBool::new(false), founding })
     }
@@ -100,7 +100,7 @@ impl Founder {
         if has_declined { self.renew() } else { Ok(()) }
     }
 
-    /// Declines a record; see [`Founding::decline`]. A member that joins declines nothing, because
+    /// Declines a record; see [`Bootstrap::decline`]. A member that joins declines nothing, because
     /// it does not know yet to which cluster it will belong.
     pub fn decline(&self, record: &FoundingRecord) -> Result<bool, Fatal> {
         if self.joins || !self.has_asked.load(Ordering::Relaxed) {
@@ -115,7 +115,7 @@ impl Founder {
         self.founding.lock().is_named(record)
     }
 
-    /// Leaves a record; see [`Founding::leave`].
+    /// Leaves a record; see [`Bootstrap::leave`].
     pub fn leave(
         &self,
         record: &FoundingRecord,
@@ -126,7 +126,7 @@ impl Founder {
 
     /// Changes the agreement, and stores it on disk. Restores the former agreement in memory if
     /// that fails.
-    fn change<T>(&self, change: impl FnOnce(&mut Founding) -> T) -> Result<T, Fatal> {
+    fn change<T>(&self, change: impl FnOnce(&mut Bootstrap) -> T) -> Result<T, Fatal> {
         let mut founding = self.founding.lock();
         let before = founding.agreement().clone();
         let result = change(&mut founding);

@@ -40,7 +40,7 @@ impl Parts {
         if let (Some(members), Phase::Running(running)) =
             (joined, &*self.handle.shared.phase.borrow())
         {
-            running.directory.vouch(members);
+            running.directory.learn_from_peer(members);
         }
         Ok(())
     }

@@ -34,7 +34,7 @@ pub fn found_restored<T, E: From<Fatal>>(
     }
     let mut name = root.as_os_str().to_owned();
     name.push(".restoring");
-    let making = Making::begin(PathBuf::from(name))?;
+    let making = PartialDir::begin(PathBuf::from(name))?;
 
     let data_dir = DataDir::open(making.dir.clone())?;
     let raft = data_dir.open_raft()?;
@@ -58,12 +58,12 @@ pub fn found_restored<T, E: From<Fatal>>(
 }
 
 /// Directory under construction, deleted on drop unless it is finished.
-struct Making {
+struct PartialDir {
     dir: PathBuf,
     is_finished: bool,
 }
 
-impl Making {
+impl PartialDir {
     fn begin(dir: PathBuf) -> Result<Self, Fatal> {
         if let Some(parent) = dir.parent() {
             create_directory(parent).map_err(|e| unusable(parent, e))?;
@@ -90,7 +90,7 @@ impl Making {
     }
 }
 
-impl Drop for Making {
+impl Drop for PartialDir {
     fn drop(&mut self) {
         if !self.is_finished {
             // If anything is left, the next restore says how to remove it.

@@ -24,25 +24,25 @@ use crate::{
 };
 
 /// Maximum time that a start waits for peers that do not answer.
-const PATIENCE: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Parts {
     /// Asks every peer whether this member once had newer data.
     ///
     /// # Errors
     /// When a peer says so.
-    pub(in crate::node) async fn roll_call(
+    pub(in crate::node) async fn check_rollback(
         &self,
         identity: Identity,
         recovered: &Recovered,
         stored: &StateMachine<RocksEngine>,
     ) -> Result<(), Fatal> {
-        let promises = recovered.promises();
+        let durable_state = recovered.durable_state();
         let members = stored.members();
         let others = members.members.iter().filter(|member| member.id != identity.member_id);
         let questions = others.map(|peer| async move {
             let ask = |url: String| async move {
-                self.client.members(&url, &identity, &promises, peer.id).await
+                self.client.members(&url, &identity, &durable_state, peer.id).await
             };
             let question = async {
                 match ask(peer.peer_url.clone()).await {
@@ -53,9 +53,9 @@ impl Parts {
                     answer => answer,
                 }
             };
-            match timeout(PATIENCE, question).await {
-                Ok(Err(CallError::Outdated(known))) if promises.are_behind(&known) => {
-                    Err(outdated(identity.member_id, peer.id, &promises, &known))
+            match timeout(TIMEOUT, question).await {
+                Ok(Err(CallError::Outdated(known))) if durable_state.are_behind(&known) => {
+                    Err(outdated(identity.member_id, peer.id, &durable_state, &known))
                 }
                 _ => Ok(()),
             }

@@ -28,7 +28,7 @@ const INTERVAL: Duration = Duration::from_millis(250);
 const MEASUREMENTS: usize = 4;
 
 /// Maximum time that this member waits to apply the alarm that it raised.
-const ALARM_PATIENCE: Duration = Duration::from_secs(10);
+const ALARM_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Fraction of the quota (one tenth) that serves as a margin: another rewrite is worthwhile once
 /// the data have grown by it since the last one, and the data may exceed the quota by it during a
@@ -173,7 +173,7 @@ impl Watched<'_> {
         let known = self.alarms.wait_for(|alarms| is_nospace(alarms));
         // If the alarm does not show up in time, it was disarmed at once; the next measurement
         // detects that.
-        let _shown = timeout(ALARM_PATIENCE, known).await;
+        let _shown = timeout(ALARM_TIMEOUT, known).await;
         self.guard.is_raised = true;
     }
 
@@ -200,7 +200,7 @@ impl Parts {
         if quota == 0 {
             return;
         }
-        let alarms = running.soundness.alarms();
+        let alarms = running.corruption_mark.alarms();
         let mut watched = Watched { running, alarms, guard: Guard::new(quota) };
         loop {
             let size = self.raise_if_full(&mut watched).await;

@@ -30,7 +30,7 @@ use crate::{
     metrics::Metrics,
     node::{
         Handle,
-        corruption::Soundness,
+        corruption::CorruptionMark,
         handle::{Phase, not_running},
     },
     storage::Engine,
@@ -46,7 +46,7 @@ const MAX_REQUESTS: usize = 1024;
 
 /// Open streams of a running node.
 #[derive(Debug)]
-pub(in crate::node) struct Watching {
+pub(in crate::node) struct WatchStreams {
     /// Unbounded, because a stream that ends must not wait. Requests to open, close and report are
     /// bounded by the number of streams and their queues, all others by the permits.
     requests: UnboundedSender<Requested>,
@@ -75,21 +75,21 @@ pub(in crate::node) enum Request {
 
 /// Permit for one open stream; released when dropped.
 #[derive(Debug)]
-pub(in crate::node) struct Place(Arc<AtomicUsize>);
+pub(in crate::node) struct StreamPermit(Arc<AtomicUsize>);
 
-impl Drop for Place {
+impl Drop for StreamPermit {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-impl Watching {
+impl WatchStreams {
     /// Returns the streams, and the pump that must run to serve them.
     pub fn new<E: Engine>(
         options: Options,
         feed: WatchFeed,
         view: Arc<dyn Fn() -> View<E> + Send + Sync>,
-        soundness: Soundness,
+        corruption_mark: CorruptionMark,
         metrics: Metrics,
         cancel: CancellationToken,
     ) -> (Self, WatchPump<E>) {
@@ -105,7 +105,7 @@ impl Watching {
             outlets: Default::default(),
             pages: JoinSet::new(),
             followed: false,
-            soundness,
+            corruption_mark,
             metrics,
             cancel,
         };
@@ -136,10 +136,10 @@ impl Watching {
         ))
     }
 
-    fn place(&self) -> Result<Place, Rejected> {
+    fn place(&self) -> Result<StreamPermit, Rejected> {
         let one_more = |open: usize| (open < MAX_STREAMS).then_some(open + 1);
         match self.streams.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_more) {
-            Ok(_) => Ok(Place(Arc::clone(&self.streams))),
+            Ok(_) => Ok(StreamPermit(Arc::clone(&self.streams))),
             Err(open) => Err(Rejected::Overloaded(format!(
                 "{open} watch streams are open on this node, which is the maximum; close some, or \
                  use another member"

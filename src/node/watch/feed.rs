@@ -17,19 +17,19 @@ const MAX_WAITING_BYTES: usize = 16 << 20;
 /// Bounded queue that never blocks the apply thread. Clones share it.
 #[derive(Debug, Clone)]
 pub(in crate::node) struct WatchFeed {
-    shared: Arc<Shared>,
+    shared: Arc<FeedState>,
 }
 
 #[derive(Debug)]
-struct Shared {
+struct FeedState {
     // A lock because the apply thread fills the queue and the pump empties it. Held only to move a
     // few values.
-    waiting: Mutex<Waiting>,
+    waiting: Mutex<QueuedBatches>,
     arrived: Notify,
 }
 
 #[derive(Debug, Default)]
-struct Waiting {
+struct QueuedBatches {
     /// Whether the hub wants the changes.
     followed: bool,
     /// Whether the changes must contain previous values (`prev_kv`).
@@ -60,8 +60,10 @@ impl Drop for News<'_> {
 impl WatchFeed {
     /// Creates the feed of a store with this revision and last compaction.
     pub fn new(revision: u64, compacted: u64) -> Self {
-        let waiting = Waiting { revision, compacted, ..Waiting::default() };
-        Self { shared: Arc::new(Shared { waiting: Mutex::new(waiting), arrived: Notify::new() }) }
+        let waiting = QueuedBatches { revision, compacted, ..QueuedBatches::default() };
+        Self {
+            shared: Arc::new(FeedState { waiting: Mutex::new(waiting), arrived: Notify::new() }),
+        }
     }
 
     /// Returns whether any watch wants previous values (`prev_kv`).
@@ -116,8 +118,8 @@ impl WatchFeed {
     /// Stops queuing changes, because no watch is open.
     pub fn unfollow(&self) {
         let mut waiting = self.shared.waiting.lock();
-        let Waiting { revision, compacted, .. } = *waiting;
-        *waiting = Waiting { revision, compacted, ..Waiting::default() };
+        let QueuedBatches { revision, compacted, .. } = *waiting;
+        *waiting = QueuedBatches { revision, compacted, ..QueuedBatches::default() };
     }
 
     /// Waits until something has arrived since the last call.
@@ -138,7 +140,7 @@ impl WatchFeed {
     }
 }
 
-impl Waiting {
+impl QueuedBatches {
     fn add(&mut self, changes: Changes) {
         let last = self.batches.last_mut().filter(|last| {
             (last.compacted, last.is_partial, last.is_cut)

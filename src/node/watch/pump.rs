@@ -14,14 +14,14 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    control::{Place, Request, Requested},
+    control::{Request, Requested, StreamPermit},
     feed::WatchFeed,
 };
 use crate::{
     error::Fatal,
     machine::View,
     metrics::Metrics,
-    node::corruption::Soundness,
+    node::corruption::CorruptionMark,
     storage::Engine,
     watch::{Effect, EventsPage, Hub, Input, Notice, PageRequest},
 };
@@ -49,7 +49,7 @@ pub(in crate::node) struct WatchPump<E> {
     pub pages: JoinSet<Page>,
     pub followed: bool,
     /// While the CORRUPT alarm names this member, all streams end.
-    pub soundness: Soundness,
+    pub corruption_mark: CorruptionMark,
     pub metrics: Metrics,
     pub cancel: CancellationToken,
 }
@@ -58,7 +58,7 @@ pub(in crate::node) struct WatchPump<E> {
 pub(in crate::node) struct Outlet {
     pub notices: UnboundedSender<(Notice, usize)>,
     /// Permit that counts the stream towards the maximum number of streams.
-    pub _place: Place,
+    pub _place: StreamPermit,
 }
 
 impl<E: Engine> WatchPump<E> {
@@ -78,8 +78,8 @@ impl<E: Engine> WatchPump<E> {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         let mut requests = Vec::new();
         loop {
-            let accused = self.soundness.is_marked_corrupt();
-            if accused {
+            let is_marked_corrupt = self.corruption_mark.is_marked_corrupt();
+            if is_marked_corrupt {
                 self.outlets.clear();
             }
             let mut input = None;
@@ -90,7 +90,7 @@ impl<E: Engine> WatchPump<E> {
                 }
                 () = self.feed.arrived() => {}
                 // `until` returns `false` when the apply thread is gone.
-                changed = self.soundness.until(!accused) => if !changed { return Ok(()) },
+                changed = self.corruption_mark.until(!is_marked_corrupt) => if !changed { return Ok(()) },
                 Some(page) = self.pages.join_next() => input = Some(to_input(page)?),
                 _ = ticks.tick() => input = Some(Input::Tick),
             }

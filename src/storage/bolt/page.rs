@@ -33,7 +33,7 @@ const CHECKED_LEN: usize = META_LEN - 8;
 
 /// Type of a page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum PageKind {
     /// Keys, each the first one of a page one level below.
     Branch,
     /// Keys and values.
@@ -44,7 +44,7 @@ pub(super) enum Kind {
     Freelist,
 }
 
-impl Kind {
+impl PageKind {
     const fn flags(self) -> u16 {
         match self {
             Self::Branch => 0x01,
@@ -61,7 +61,7 @@ pub(super) struct Header {
     /// The page's own number.
     pub(super) id: u64,
     /// The type; `None` if the flags are invalid.
-    pub(super) kind: Option<Kind>,
+    pub(super) kind: Option<PageKind>,
     /// Number of elements on the page.
     pub(super) count: u16,
     /// Number of following pages that belong to this one.
@@ -72,7 +72,7 @@ impl Header {
     pub(super) fn encode(self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(HEADER_LEN);
         bytes.put_u64_le(self.id);
-        bytes.put_u16_le(self.kind.map_or(0, Kind::flags));
+        bytes.put_u16_le(self.kind.map_or(0, PageKind::flags));
         bytes.put_u16_le(self.count);
         bytes.put_u32_le(self.overflow);
         bytes
@@ -82,7 +82,7 @@ impl Header {
         let mut bytes = &bytes[..];
         let id = bytes.get_u64_le();
         let flags = bytes.get_u16_le();
-        let kinds = [Kind::Branch, Kind::Leaf, Kind::Meta, Kind::Freelist];
+        let kinds = [PageKind::Branch, PageKind::Leaf, PageKind::Meta, PageKind::Freelist];
         let kind = kinds.into_iter().find(|kind| kind.flags() == flags);
         Self { id, kind, count: bytes.get_u16_le(), overflow: bytes.get_u32_le() }
     }

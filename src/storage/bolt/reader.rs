@@ -20,7 +20,7 @@ use super::{
     Error, MAX_BUCKETS, MAX_KEY_LEN, MAX_VALUE_LEN, Pair,
     page::{
         BUCKET_FLAG, BUCKET_LEN, BranchElement, BucketHeader, ELEMENT_LEN, FIRST_PAGE, HEADER_LEN,
-        Header, Kind, LeafElement, META_LEN, Meta, PAGE_SIZES,
+        Header, LeafElement, META_LEN, Meta, PAGE_SIZES, PageKind,
     },
 };
 
@@ -179,17 +179,17 @@ impl Reader {
         let (kind, header) = self.tree_header(&head, 0)?;
         let count = usize::from(header.count);
         let elements_end = HEADER_LEN + count * ELEMENT_LEN;
-        if kind != Kind::Leaf || elements_end > head.len() {
+        if kind != PageKind::Leaf || elements_end > head.len() {
             return Err(self.damaged("an inline bucket is not a whole leaf page".into()));
         }
         let len = head.len() as u64;
         Ok(Page { id: 0, kind, count, offset: 0, len, own_pages: 0, head })
     }
 
-    fn tree_header(&self, head: &Bytes, id: u64) -> Result<(Kind, Header), Error> {
+    fn tree_header(&self, head: &Bytes, id: u64) -> Result<(PageKind, Header), Error> {
         let header = head.first_chunk::<HEADER_LEN>().map(Header::decode);
         match header.and_then(|header| Some((header.kind?, header))) {
-            Some((kind @ (Kind::Branch | Kind::Leaf), header)) => Ok((kind, header)),
+            Some((kind @ (PageKind::Branch | PageKind::Leaf), header)) => Ok((kind, header)),
             _ => Err(self.damaged(format!("page {id} is neither a branch nor a leaf"))),
         }
     }
@@ -236,7 +236,7 @@ fn meta_at(file: &File, offset: u64, len: u64) -> Result<Result<Meta, &'static s
 struct Page {
     /// 0 for an inline page.
     id: u64,
-    kind: Kind,
+    kind: PageKind,
     count: usize,
     /// Offset of the page in the file.
     offset: u64,
@@ -324,7 +324,7 @@ impl<'a> Iter<'a> {
             }
             frame.next += 1;
             match frame.page.kind {
-                Kind::Leaf => return self.item(index).map(Some),
+                PageKind::Leaf => return self.item(index).map(Some),
                 _ => {
                     let child = self.child(index)?;
                     self.descend(child)?;

@@ -15,20 +15,20 @@ use tempfile::TempDir;
 
 use super::{
     Error, MAX_BUCKETS, MAX_KEY_LEN, MAX_VALUE_LEN, Pair, Reader, Trailer, Writer,
-    page::{BranchElement, BucketHeader, Header, Kind, LeafElement, Meta},
+    page::{BranchElement, BucketHeader, Header, LeafElement, Meta, PageKind},
     trailing_sha256,
 };
 
 type Content = BTreeMap<Vec<u8>, BTreeMap<Vec<u8>, Vec<u8>>>;
 
-struct Place {
+struct TestFile {
     path: PathBuf,
     _dir: TempDir,
 }
 
-fn place() -> Place {
+fn place() -> TestFile {
     let dir = TempDir::new().unwrap();
-    Place { path: dir.path().join("snap.db"), _dir: dir }
+    TestFile { path: dir.path().join("snap.db"), _dir: dir }
 }
 
 /// Writes the buckets in descending order, because any order is allowed.
@@ -238,12 +238,12 @@ struct Raw {
     pages: Vec<Vec<u8>>,
 }
 
-fn header(kind: Kind, id: u64, count: u16) -> Vec<u8> {
+fn header(kind: PageKind, id: u64, count: u16) -> Vec<u8> {
     Header { id, kind: Some(kind), count, overflow: 0 }.encode()
 }
 
 fn leaf(id: u64, items: &[(u32, &[u8], &[u8])]) -> Vec<u8> {
-    let mut page = header(Kind::Leaf, id, items.len() as u16);
+    let mut page = header(PageKind::Leaf, id, items.len() as u16);
     let mut data = Vec::new();
     for (at, (flags, key, value)) in items.iter().enumerate() {
         let pos = ((items.len() - at) * 16 + data.len()) as u32;
@@ -255,7 +255,7 @@ fn leaf(id: u64, items: &[(u32, &[u8], &[u8])]) -> Vec<u8> {
 }
 
 fn branch(id: u64, children: &[(&[u8], u64)]) -> Vec<u8> {
-    let mut page = header(Kind::Branch, id, children.len() as u16);
+    let mut page = header(PageKind::Branch, id, children.len() as u16);
     let mut keys = Vec::new();
     for (at, (key, child)) in children.iter().enumerate() {
         let pos = ((children.len() - at) * 16 + keys.len()) as u32;
@@ -274,7 +274,7 @@ impl Raw {
     fn meta(&self, id: u64, root: u64) -> Vec<u8> {
         let (page_size, high_water) = (self.page_size as u32, 2 + self.pages.len() as u64);
         let meta = Meta { page_size, root, freelist: u64::MAX, high_water, txid: 7 + id };
-        [header(Kind::Meta, id, 0), meta.encode()].concat()
+        [header(PageKind::Meta, id, 0), meta.encode()].concat()
     }
 
     fn bytes(&self, metas: [Vec<u8>; 2]) -> Vec<u8> {
@@ -404,7 +404,7 @@ fn a_page_with_more_items_than_its_first_part_names_is_read() {
 
 #[test]
 fn items_that_share_bytes_are_an_error() {
-    let mut page = header(Kind::Leaf, 3, 2);
+    let mut page = header(PageKind::Leaf, 3, 2);
     for (pos, value_len) in [(32, 100), (17, 100)] {
         LeafElement { flags: 0, pos, key_len: 1, value_len }.encode(&mut page);
     }
@@ -415,7 +415,7 @@ fn items_that_share_bytes_are_an_error() {
 #[test]
 fn out_of_range_lengths_are_an_error() {
     let item = |pos, key_len, value_len| {
-        let mut page = header(Kind::Leaf, 3, 1);
+        let mut page = header(PageKind::Leaf, 3, 1);
         LeafElement { flags: 0, pos, key_len, value_len }.encode(&mut page);
         raw(vec![root(), page])
     };
@@ -424,8 +424,9 @@ fn out_of_range_lengths_are_an_error() {
     item(16, 40_000, 1).assert_damaged("has a key of 40000");
     item(u32::MAX, 1, 1).assert_damaged("lies outside");
     item(16, 1, 4096).assert_damaged("lies outside");
-    raw(vec![root(), header(Kind::Leaf, 3, 300)]).assert_damaged("no room for its 300 elements");
-    let long = Header { id: 3, kind: Some(Kind::Leaf), count: 0, overflow: 1 };
+    raw(vec![root(), header(PageKind::Leaf, 3, 300)])
+        .assert_damaged("no room for its 300 elements");
+    let long = Header { id: 3, kind: Some(PageKind::Leaf), count: 0, overflow: 1 };
     raw(vec![root(), long.encode()]).assert_damaged("page 3 extends past the end");
 }
 
@@ -434,7 +435,7 @@ fn a_page_count_beyond_the_file_is_an_error() {
     let raw = raw(vec![root(), leaf(3, &[])]);
     for high_water in [5, u64::MAX / 4096, u64::MAX] {
         let meta = Meta { page_size: 4096, root: 2, freelist: 9, high_water, txid: 1 };
-        let bytes = raw.bytes([[header(Kind::Meta, 0, 0), meta.encode()].concat(), Vec::new()]);
+        let bytes = raw.bytes([[header(PageKind::Meta, 0, 0), meta.encode()].concat(), Vec::new()]);
         let place = place();
         fs::write(&place.path, bytes).unwrap();
         let error = Reader::open(&place.path).unwrap_err();

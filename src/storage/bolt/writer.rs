@@ -13,7 +13,7 @@ use super::{
     Error, MAX_BUCKETS, MAX_KEY_LEN, MAX_VALUE_LEN,
     page::{
         BUCKET_FLAG, BranchElement, BucketHeader, ELEMENT_LEN, FIRST_PAGE, HEADER_LEN, Header,
-        Kind, LeafElement, Meta,
+        LeafElement, Meta, PageKind,
     },
 };
 use crate::storage::Paced;
@@ -137,7 +137,7 @@ impl Writer {
             tree.put(&mut self.output, BUCKET_FLAG, name, &value)?;
         }
         let root = tree.finish(&mut self.output)?;
-        let freelist = self.output.page(Kind::Freelist, 0, &[])?;
+        let freelist = self.output.page(PageKind::Freelist, 0, &[])?;
         self.output.finish(root, freelist)
     }
 
@@ -206,7 +206,7 @@ impl Output {
     }
 
     /// Appends a page with `count` elements and returns its number.
-    fn page(&mut self, kind: Kind, count: usize, parts: &[&[u8]]) -> Result<u64, Error> {
+    fn page(&mut self, kind: PageKind, count: usize, parts: &[&[u8]]) -> Result<u64, Error> {
         let len = HEADER_LEN + parts.iter().map(|part| part.len()).sum::<usize>();
         let pages = len.div_ceil(PAGE_SIZE);
         let (Ok(count), Ok(overflow)) = (u16::try_from(count), u32::try_from(pages - 1)) else {
@@ -229,7 +229,7 @@ impl Output {
         let file = file.into_inner().map_err(write_failed)?;
         file.sync_all().map_err(write_failed)?;
         for txid in 0..FIRST_PAGE {
-            let header = Header { id: txid, kind: Some(Kind::Meta), count: 0, overflow: 0 };
+            let header = Header { id: txid, kind: Some(PageKind::Meta), count: 0, overflow: 0 };
             let (page_size, high_water) = (PAGE_SIZE as u32, self.next_page);
             let meta = Meta { page_size, root, freelist, high_water, txid };
             let bytes = [header.encode(), meta.encode()].concat();
@@ -340,7 +340,7 @@ impl Leaf {
             LeafElement { flags, pos, key_len, value_len }.encode(&mut elements);
             data_at += (key_len + value_len) as usize;
         }
-        let id = output.page(Kind::Leaf, self.items.len(), &[&elements, &self.data])?;
+        let id = output.page(PageKind::Leaf, self.items.len(), &[&elements, &self.data])?;
         let key_len = self.items.first().map_or(0, |(_, key_len, _)| *key_len);
         let first_key = self.data[..key_len].to_vec();
         self.items.clear();
@@ -393,7 +393,7 @@ impl Branch {
             element.encode(&mut elements);
             keys.extend_from_slice(first_key);
         }
-        let id = output.page(Kind::Branch, children.len(), &[&elements, &keys])?;
+        let id = output.page(PageKind::Branch, children.len(), &[&elements, &keys])?;
         let first_key = children.into_iter().next().map_or_else(Vec::new, |child| child.first_key);
         Ok(Child { first_key, id })
     }

@@ -32,7 +32,7 @@ const LOOKERS: usize = 32;
 
 /// Lookup times of one database, and the threads that help when lookups are slow.
 #[derive(Debug, Default)]
-pub(super) struct Looking {
+pub(super) struct LookupPool {
     /// Moving average of the lookup time, in nanoseconds.
     mean_ns: AtomicU64,
     /// Tokio runtime used only for its pool of blocking threads, which grows on demand. `None`
@@ -40,7 +40,7 @@ pub(super) struct Looking {
     lookers: OnceLock<Option<Runtime>>,
 }
 
-impl Drop for Looking {
+impl Drop for LookupPool {
     fn drop(&mut self) {
         // Dropping the runtime normally would wait for its threads, wherever the drop happens.
         if let Some(Some(lookers)) = self.lookers.take() {
@@ -49,7 +49,7 @@ impl Drop for Looking {
     }
 }
 
-impl Looking {
+impl LookupPool {
     /// Returns whether recent lookups waited for the disk.
     pub fn waits(&self) -> bool {
         u128::from(self.mean_ns.load(Ordering::Relaxed)) > WAITS.as_nanos()
@@ -131,10 +131,10 @@ mod tests {
     const FROM_MEMORY: Duration = Duration::from_micros(5);
     const FROM_DISK: Duration = Duration::from_micros(500);
 
-    fn waiting() -> Looking {
-        let looking = Looking::default();
-        (0..1000).for_each(|_| looking.note(FROM_DISK));
-        looking
+    fn waiting() -> LookupPool {
+        let lookups = LookupPool::default();
+        (0..1000).for_each(|_| lookups.note(FROM_DISK));
+        lookups
     }
 
     fn keys(count: usize) -> Vec<Bytes> {
@@ -143,12 +143,12 @@ mod tests {
 
     #[test]
     fn waits_for_the_disk_are_detected_and_forgotten_quickly() {
-        let looking = waiting();
-        assert!(looking.waits());
-        (0..300).for_each(|_| looking.note(FROM_MEMORY));
-        assert!(!looking.waits());
-        looking.note(Duration::from_secs(1));
-        assert!(!looking.waits(), "that was something else");
+        let lookups = waiting();
+        assert!(lookups.waits());
+        (0..300).for_each(|_| lookups.note(FROM_MEMORY));
+        assert!(!lookups.waits());
+        lookups.note(Duration::from_secs(1));
+        assert!(!lookups.waits(), "that was something else");
     }
 
     #[test]
@@ -174,7 +174,7 @@ mod tests {
     fn keys_in_memory_are_looked_up_on_the_calling_thread() {
         let own = thread::current().id();
         let look = |keys: &[Bytes]| Ok::<_, ()>(vec![(keys.len(), thread::current().id())]);
-        assert_eq!(Looking::default().look_for_all(&keys(3), look), Ok(vec![(3, own)]));
+        assert_eq!(LookupPool::default().look_for_all(&keys(3), look), Ok(vec![(3, own)]));
         assert_eq!(waiting().look_for_all(&keys(1), look), Ok(vec![(1, own)]), "nobody can help");
         assert_eq!(waiting().look_for_all(&[], look), Ok(vec![(0, own)]));
     }

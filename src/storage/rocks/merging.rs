@@ -83,7 +83,7 @@ impl Share {
 
 /// Compaction state of one database.
 #[derive(Debug)]
-pub(super) struct Merging {
+pub(super) struct CompactionPolicy {
     /// Bytes written since the last check of the size.
     written: AtomicU64,
     /// Records that scans have read since that check.
@@ -96,13 +96,13 @@ pub(super) struct Merging {
     cleared: AtomicU32,
 }
 
-impl Merging {
+impl CompactionPolicy {
     pub fn cleared(&self) -> u32 {
         self.cleared.load(Ordering::Relaxed)
     }
 }
 
-impl Default for Merging {
+impl Default for CompactionPolicy {
     fn default() -> Self {
         Self {
             written: AtomicU64::new(0),
@@ -120,7 +120,7 @@ impl RocksEngine {
     /// # Errors
     /// As [`Self::suit_merges`].
     pub(super) fn note_written(&self, bytes: usize) -> Result<(), Fatal> {
-        let Merging { written, listed, .. } = &self.0.merging;
+        let CompactionPolicy { written, listed, .. } = &self.0.merging;
         if written.fetch_add(bytes as u64, Ordering::Relaxed) < LOOK_AFTER_BYTES {
             return Ok(());
         }
@@ -136,7 +136,7 @@ impl RocksEngine {
     /// # Errors
     /// As [`Self::suit_merges`].
     pub(super) fn note_listed(&self, records: u64) -> Result<(), Fatal> {
-        let Merging { listed, much_listed, .. } = &self.0.merging;
+        let CompactionPolicy { listed, much_listed, .. } = &self.0.merging;
         let before = listed.fetch_add(records, Ordering::Relaxed);
         let much = much_listed.load(Ordering::Relaxed);
         // Only one of all concurrent scans crosses the threshold.

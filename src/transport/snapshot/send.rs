@@ -170,8 +170,8 @@ fn read_image(
     }
     let image = if sound.load(Ordering::Relaxed) { None } else { Some(Image::open(dir)?) };
     let inspection = image.as_ref().map(Image::inspect).transpose()?;
-    let pace = Pace { due: Instant::now() };
-    let mut reading = Reading { buffers, inspection, bytes: 0, pace };
+    let pace = RateLimiter { due: Instant::now() };
+    let mut reading = ImageReader { buffers, inspection, bytes: 0, pace };
     for (file, to_come) in header.files.iter().zip((0..header.files.len()).rev()) {
         let Some(hash) = reading.read_file(&dir.join(&file.name), file.size)? else {
             return Ok(());
@@ -207,16 +207,16 @@ fn list(dir: &Path) -> io::Result<Vec<SnapshotFile>> {
 }
 
 /// State of reading an image into the channel.
-struct Reading<'a> {
+struct ImageReader<'a> {
     buffers: &'a mpsc::Sender<io::Result<Bytes>>,
     /// `None` if an earlier transfer has already verified the image.
     inspection: Option<Inspection<'a>>,
     /// Number of bytes read so far.
     bytes: u64,
-    pace: Pace,
+    pace: RateLimiter,
 }
 
-impl Reading<'_> {
+impl ImageReader<'_> {
     /// Reads a file into the channel and returns its hash. Returns `None` if the channel is closed.
     fn read_file(&mut self, path: &Path, size: u64) -> Result<Option<Bytes>, SendError> {
         let mut file = File::open(path)?;
@@ -257,12 +257,12 @@ fn unread(path: &Path, cause: io::Error) -> SendError {
 }
 
 /// Rate limiter that keeps a transfer to [`MAX_RATE`].
-struct Pace {
+struct RateLimiter {
     /// Time at which the next bytes may be read.
     due: Instant,
 }
 
-impl Pace {
+impl RateLimiter {
     /// Returns the time to wait before reading these bytes.
     fn wait(&mut self, bytes: u64, now: Instant) -> Duration {
         let from = self.due.max(now.checked_sub(MADE_UP).unwrap_or(now));
@@ -280,8 +280,8 @@ mod tests {
     #[test]
     fn snapshots_are_sent_at_a_limited_rate() {
         let begun = Instant::now();
-        let mut pace = Pace { due: begun };
-        let send = |pace: &mut Pace, mut now: Instant| {
+        let mut pace = RateLimiter { due: begun };
+        let send = |pace: &mut RateLimiter, mut now: Instant| {
             for _ in 0..=100 {
                 now += pace.wait(MAX_RATE as u64 / 100, now);
             }

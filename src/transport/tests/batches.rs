@@ -15,7 +15,7 @@ use crate::{
     transport::{ForwardError, batches},
 };
 
-type Told = Result<ForwardResponse, ForwardError>;
+type ForwardResult = Result<ForwardResponse, ForwardError>;
 
 /// Returns a command. The test's service never answers one with the timeout `FOR_EVER`.
 fn command(timeout_ms: u64) -> ForwardRequest {
@@ -24,14 +24,19 @@ fn command(timeout_ms: u64) -> ForwardRequest {
 
 const FOR_EVER: u64 = u64::MAX;
 
-async fn pass_on(client: &PeerClient, url: &str, timeout_ms: u64, patience: Duration) -> Told {
-    client.forward(url, &identity(1), 2, command(timeout_ms), patience).await
+async fn pass_on(
+    client: &PeerClient,
+    url: &str,
+    timeout_ms: u64,
+    time_limit: Duration,
+) -> ForwardResult {
+    client.forward(url, &identity(1), 2, command(timeout_ms), time_limit).await
 }
 
 /// Returns a client that knows that member 2 supports batches.
 async fn knowing(url: &str) -> PeerClient {
     let client = client();
-    assert_eq!(pass_on(&client, url, 1, PATIENCE).await, Ok(echo(&command(1))));
+    assert_eq!(pass_on(&client, url, 1, TIMEOUT).await, Ok(echo(&command(1))));
     client
 }
 
@@ -45,9 +50,9 @@ async fn each_response_is_delivered_as_soon_as_it_arrives() {
     for number in 0..3_000 {
         let (client, url) = (client.clone(), two.url.clone());
         waiting.spawn(async move {
-            let (timeout, patience) =
-                if number < 3 { (FOR_EVER, 10 * PATIENCE) } else { (number, PATIENCE) };
-            (number, pass_on(&client, &url, timeout, patience).await)
+            let (timeout, time_limit) =
+                if number < 3 { (FOR_EVER, 10 * TIMEOUT) } else { (number, TIMEOUT) };
+            (number, pass_on(&client, &url, timeout, time_limit).await)
         });
     }
     for _ in 3..3_000 {
@@ -66,9 +71,9 @@ async fn few_calls_carry_many_commands_and_a_long_wait_is_refused() {
     let start = std::time::Instant::now();
     // Each running call waits for ever for the command that it has taken.
     while pass_on(&client, &two.url, 1, soon).await != Err(ForwardError::Busy) {
-        assert!(start.elapsed() < PATIENCE, "more and more calls are made");
+        assert!(start.elapsed() < TIMEOUT, "more and more calls are made");
         let (client, url) = (client.clone(), two.url.clone());
-        stuck.spawn(async move { pass_on(&client, &url, FOR_EVER, 10 * PATIENCE).await });
+        stuck.spawn(async move { pass_on(&client, &url, FOR_EVER, 10 * TIMEOUT).await });
     }
     assert!(stuck.len() >= 4, "calls are made while they may: {}", stuck.len());
     stuck.shutdown().await;
@@ -80,7 +85,7 @@ async fn without_a_connection_no_command_was_sent() {
     let client = knowing(&two.url).await;
     let (listener, _, nobody) = free_port();
     drop(listener);
-    let told = pass_on(&client, &nobody, 1, PATIENCE).await;
+    let told = pass_on(&client, &nobody, 1, TIMEOUT).await;
     assert!(matches!(told, Err(ForwardError::NeverSent(_))), "{told:?}");
 }
 
@@ -129,7 +134,7 @@ async fn commands_that_come_together_share_a_call() {
     let mut waiting = JoinSet::new();
     for _ in 0..TOGETHER {
         let (client, url) = (client.clone(), url.clone());
-        waiting.spawn(async move { pass_on(&client, &url, 1, PATIENCE).await });
+        waiting.spawn(async move { pass_on(&client, &url, 1, TIMEOUT).await });
     }
     for told in waiting.join_all().await {
         assert_eq!(told, Ok(echo(&command(1))));
@@ -140,17 +145,17 @@ async fn commands_that_come_together_share_a_call() {
 async fn an_unanswered_command_has_an_unknown_outcome() {
     let (url, _) = leader(|_| (StatusCode::OK, Bytes::new())).await;
     let client = knowing(&url).await;
-    let told = pass_on(&client, &url, 1, PATIENCE).await;
+    let told = pass_on(&client, &url, 1, TIMEOUT).await;
     assert!(matches!(told, Err(ForwardError::Unknown(_))), "{told:?}");
     let (url, _) = leader(|_| (StatusCode::OK, Bytes::from_static(&[0, 0, 0, 9, 1]))).await;
     let client = knowing(&url).await;
-    let told = pass_on(&client, &url, 1, PATIENCE).await;
+    let told = pass_on(&client, &url, 1, TIMEOUT).await;
     assert!(matches!(told, Err(ForwardError::Unknown(_))), "{told:?}");
     // Answer to a command that was not in the batch.
     let stray = |_| (StatusCode::OK, batches::encode([(7, echo(&command(1)))]));
     let (url, _) = leader(stray).await;
     let client = knowing(&url).await;
-    let told = pass_on(&client, &url, 1, PATIENCE).await;
+    let told = pass_on(&client, &url, 1, TIMEOUT).await;
     assert!(matches!(told, Err(ForwardError::Unknown(_))), "{told:?}");
 }
 
@@ -158,9 +163,9 @@ async fn an_unanswered_command_has_an_unknown_outcome() {
 async fn a_downgraded_leader_is_called_for_each_command() {
     let (url, singles) = leader(|_| (StatusCode::NOT_FOUND, Bytes::new())).await;
     let client = knowing(&url).await;
-    let told = pass_on(&client, &url, 1, PATIENCE).await;
+    let told = pass_on(&client, &url, 1, TIMEOUT).await;
     assert!(matches!(told, Err(ForwardError::NeverSent(_))), "{told:?}");
-    assert_eq!(pass_on(&client, &url, 1, PATIENCE).await, Ok(echo(&command(1))));
+    assert_eq!(pass_on(&client, &url, 1, TIMEOUT).await, Ok(echo(&command(1))));
     assert_eq!(singles.load(Ordering::Relaxed), 2);
 }
 
@@ -176,7 +181,7 @@ async fn answers_may_come_in_any_order() {
     let mut waiting = JoinSet::new();
     for number in 2..1_000 {
         let (client, url) = (client.clone(), url.clone());
-        waiting.spawn(async move { (number, pass_on(&client, &url, number, PATIENCE).await) });
+        waiting.spawn(async move { (number, pass_on(&client, &url, number, TIMEOUT).await) });
     }
     while let Some(told) = waiting.join_next().await {
         let (number, told) = told.expect("no panic");
@@ -209,12 +214,12 @@ async fn an_abandoned_response_still_shows_that_the_leader_supports_batches() {
     let client = client();
     let abandoned = {
         let (client, url) = (client.clone(), url.clone());
-        tokio::spawn(async move { pass_on(&client, &url, 1, PATIENCE).await })
+        tokio::spawn(async move { pass_on(&client, &url, 1, TIMEOUT).await })
     };
     arrived.notified().await;
     abandoned.abort();
     go_on.notify_one();
     let soon = Duration::from_millis(20);
     let batched = async { while pass_on(&client, &url, 2, soon).await.is_err() {} };
-    time::timeout(PATIENCE, batched).await.expect("the abandoned call goes on and is learned from");
+    time::timeout(TIMEOUT, batched).await.expect("the abandoned call goes on and is learned from");
 }

@@ -22,16 +22,16 @@ async fn forwarded_requests_are_limited_and_leases_have_a_limit_of_their_own() {
     let mut waiting = tokio::task::JoinSet::new();
     for _ in 0..96 {
         let (client, own, url, stuck) = (client.clone(), own, two.url.clone(), stuck.clone());
-        waiting.spawn(async move { client.forward(&url, &own, 2, stuck, PATIENCE).await });
+        waiting.spawn(async move { client.forward(&url, &own, 2, stuck, TIMEOUT).await });
     }
     let busy = async || client.forward(&two.url, &own, 2, ForwardRequest::default(), SOON).await;
     let start = std::time::Instant::now();
     while busy().await != Err(ForwardError::Busy) {
-        assert!(start.elapsed() < PATIENCE, "the 97th was never refused");
+        assert!(start.elapsed() < TIMEOUT, "the 97th was never refused");
     }
     let renewal = forward_request::Request::KeepAlive(Default::default());
     let renewal = ForwardRequest { request: Some(renewal), timeout_ms: 1_000 };
-    let answer = client.forward(&two.url, &own, 2, renewal, PATIENCE).await;
+    let answer = client.forward(&two.url, &own, 2, renewal, TIMEOUT).await;
     assert!(answer.is_ok(), "{answer:?}");
     waiting.shutdown().await;
 }
@@ -75,9 +75,9 @@ async fn a_caller_with_an_older_copy_is_refused_with_its_last_known_state() {
     let (_one, two) = pair();
     let last = LogPosition { index: 41, term: 7 };
     let known = DurableState { term: 7, vote: 0, last };
-    let mut witnessed = Witnessed::default();
-    witnessed.learn(1, &known);
-    two.directory.witness(DurableState::default(), Arc::new(witnessed));
+    let mut peer_states = PeerStates::default();
+    peer_states.learn(1, &known);
+    two.directory.set_durable_states(DurableState::default(), Arc::new(peer_states));
     let older = DurableState { last: LogPosition { index: 40, term: 7 }, ..known };
     let answer = client().members(&two.url, &identity(1), &older, 2).await;
     assert_eq!(answer, Err(CallError::Outdated(known)));
@@ -138,7 +138,7 @@ async fn an_interrupted_request_is_not_retried() {
     let mut sent = 0;
     let broken_off = loop {
         sent += 1;
-        match client.forward(&url, &own, 2, request.clone(), PATIENCE).await {
+        match client.forward(&url, &own, 2, request.clone(), TIMEOUT).await {
             Ok(_) => assert!(sent < 1_000, "no connection is used again"),
             Err(error) => break error,
         }

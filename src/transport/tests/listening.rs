@@ -39,7 +39,7 @@ pub(super) async fn connect(port: u16) -> TcpStream {
 
 pub(super) async fn read_to_end(mut socket: TcpStream) -> String {
     let mut text = String::new();
-    let end = time::timeout(PATIENCE, socket.read_to_string(&mut text)).await;
+    let end = time::timeout(TIMEOUT, socket.read_to_string(&mut text)).await;
     end.expect("closed in time").expect("text");
     text
 }
@@ -106,7 +106,7 @@ async fn requests_that_were_begun_time_out_but_idle_connections_do_not() {
         slow.write_all(beginning).await.expect("sent");
         let mut rest = Vec::new();
         // The socket has unread data, so closing it may look like a reset.
-        let cut = time::timeout(PATIENCE, slow.read_to_end(&mut rest)).await;
+        let cut = time::timeout(TIMEOUT, slow.read_to_end(&mut rest)).await;
         let _reset = cut.expect("cut in time");
         assert!(!rest.starts_with(b"HTTP/1.1 200"));
     }
@@ -189,7 +189,7 @@ async fn a_client_may_cancel_many_requests_at_once() {
             assert!(read > 0, "it was closed: {}", answers.escape_ascii());
         }
     };
-    time::timeout(PATIENCE, answered).await.expect("an answer in time");
+    time::timeout(TIMEOUT, answered).await.expect("an answer in time");
     drop(socket);
     shutdown.cancel();
     server.await.expect("no panic");
@@ -219,7 +219,7 @@ async fn a_client_that_reads_none_of_its_response_is_disconnected() {
             }
         }
     };
-    time::timeout(PATIENCE, cut).await.expect("it is cut in time");
+    time::timeout(TIMEOUT, cut).await.expect("it is cut in time");
     shutdown.cancel();
     server.await.expect("no panic");
 }
@@ -262,6 +262,6 @@ async fn a_shutdown_finishes_requests_and_aborts_slow_ones() {
     let waits = sockets.pop().expect("two sockets");
     assert!(read_to_end(waits).await.ends_with("done"));
     assert_eq!(read_to_end(never).await, "");
-    time::timeout(PATIENCE, server).await.expect("ends in time").expect("no panic");
+    time::timeout(TIMEOUT, server).await.expect("ends in time").expect("no panic");
     assert!(TcpStream::connect(("127.0.0.1", port)).await.is_err(), "it no longer listens");
 }

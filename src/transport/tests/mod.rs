@@ -3,11 +3,11 @@
 mod batches;
 mod calls;
 mod listening;
-mod patience;
 mod refusals;
 mod sharing;
 mod snapshots;
 mod streams;
+mod timeouts;
 
 use std::{net::TcpListener, path::PathBuf, sync::Arc, time::Duration};
 
@@ -34,14 +34,14 @@ use crate::{
         ForwardRequest, ForwardResponse, FoundingHello, Identity, JoinRequest, JoinResponse,
         LogPosition, Member, Members, Unit, forward_request::Request, forward_response,
     },
-    raftlog::{DurableState, Witnessed},
+    raftlog::{DurableState, PeerStates},
     replica::Event,
 };
 
 const CLUSTER_ID: u64 = 7;
 
 /// Timeout for everything that must happen. Only a defect takes longer.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Connection limit. Unless a test says otherwise, it needs fewer connections.
 const PLACES: usize = 128;
@@ -54,7 +54,7 @@ fn logger() -> Logger {
 }
 
 fn client() -> PeerClient {
-    PeerClient::new(PATIENCE).expect("a client")
+    PeerClient::new(TIMEOUT).expect("a client")
 }
 
 const fn incarnation(id: u64) -> u64 {
@@ -274,7 +274,7 @@ impl Node {
     /// Waits for the next event that satisfies `wanted`.
     fn wait_for(&self, wanted: impl Fn(&Event) -> bool) -> Event {
         loop {
-            let event = self.event_within(PATIENCE).expect("the event in time");
+            let event = self.event_within(TIMEOUT).expect("the event in time");
             if wanted(&event) {
                 return event;
             }

@@ -155,7 +155,7 @@ async fn concurrent_join_requests_are_limited() {
     refused.extend((0..40).map(|_| slow()));
     for _ in 0..40 - 16 {
         let next = futures_util::StreamExt::next(&mut refused);
-        let answer = tokio::time::timeout(PATIENCE, next).await.expect("in time");
+        let answer = tokio::time::timeout(TIMEOUT, next).await.expect("in time");
         let answer = answer.expect("forty requests").expect("an answer");
         assert_eq!(answer.status(), StatusCode::SERVICE_UNAVAILABLE);
     }
@@ -197,7 +197,7 @@ async fn a_malformed_frame_ends_its_stream_and_nothing_else() {
         let answer = request.body(reqwest::Body::wrap_stream(body)).send().await;
         // If the stream ends while it is being opened, the answer may be lost.
         if let Ok(answer) = answer {
-            let _end = time::timeout(PATIENCE, answer.bytes()).await.expect("the stream ends");
+            let _end = time::timeout(TIMEOUT, answer.bytes()).await.expect("the stream ends");
         }
         two.assert_alive(1).await;
     }

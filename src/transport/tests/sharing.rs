@@ -37,7 +37,7 @@ pub(super) struct Frame {
 /// Returns the next frame of an HTTP/2 connection, which must still be open.
 pub(super) async fn next_frame(reading: &mut (impl tokio::io::AsyncRead + Unpin)) -> Frame {
     let mut head = [0; 9];
-    let read = time::timeout(PATIENCE, reading.read_exact(&mut head)).await;
+    let read = time::timeout(TIMEOUT, reading.read_exact(&mut head)).await;
     read.expect("a frame in time").expect("the connection stands");
     let [a, b, c, kind, flags, stream @ ..] = head;
     let mut payload = vec![0; u32::from_be_bytes([0, a, b, c]) as usize];
@@ -143,7 +143,7 @@ async fn a_client_that_sends_its_whole_body_first_can_read_the_refusal() {
     async fn refused(socket: &mut TcpStream) {
         let mut answer = Vec::new();
         while !answer.ends_with(b"\r\n\r\nno") {
-            let read = time::timeout(PATIENCE, socket.read_buf(&mut answer)).await;
+            let read = time::timeout(TIMEOUT, socket.read_buf(&mut answer)).await;
             assert!(read.expect("in time").expect("no reset") > 0, "{}", answer.escape_ascii());
         }
         assert!(answer.starts_with(b"HTTP/1.1 400 "));

@@ -68,7 +68,7 @@ async fn a_peer_that_comes_back_on_its_port_is_reached_again() {
     two.restart();
     let start = Instant::now();
     while !two.hears_within(TIMING.heartbeat) {
-        assert!(start.elapsed() < PATIENCE, "never reconnected");
+        assert!(start.elapsed() < TIMEOUT, "never reconnected");
         outboxes.send(heartbeat(1, 2, 3));
     }
 }
@@ -95,7 +95,7 @@ async fn streams_follow_members_that_are_added_moved_and_removed() {
             if node.hears_within(TIMING.heartbeat) {
                 return;
             }
-            assert!(start.elapsed() < PATIENCE, "commit {commit} never arrived");
+            assert!(start.elapsed() < TIMEOUT, "commit {commit} never arrived");
         }
     };
     deliver(&three, 1);
@@ -117,7 +117,7 @@ async fn streams_follow_members_that_are_added_moved_and_removed() {
         if matches!(one.waiting_event(), Some(Event::Unreachable(3))) {
             break;
         }
-        assert!(start.elapsed() < PATIENCE, "the removed member is still a peer");
+        assert!(start.elapsed() < TIMEOUT, "the removed member is still a peer");
         time::sleep(TIMING.heartbeat).await;
     }
 }
@@ -134,7 +134,7 @@ async fn a_moved_member_is_reached_at_the_url_that_it_announces() {
     assert_eq!(two.message().commit, 1);
     let start = Instant::now();
     while !one.hears_within(TIMING.heartbeat) {
-        assert!(start.elapsed() < PATIENCE, "never reached");
+        assert!(start.elapsed() < TIMEOUT, "never reached");
         from_two.send(heartbeat(2, 1, 1));
     }
 }
@@ -147,7 +147,7 @@ async fn an_unknown_member_is_looked_up_at_known_peers() {
     let outboxes = one.outboxes();
     let start = Instant::now();
     while !three.hears_within(TIMING.heartbeat) {
-        assert!(start.elapsed() < PATIENCE, "never believed");
+        assert!(start.elapsed() < TIMEOUT, "never believed");
         outboxes.send(heartbeat(1, 3, 1));
     }
     assert_eq!(three.directory.peer_url(1).as_deref(), Some(one.url.as_str()));
@@ -158,7 +158,7 @@ async fn a_removed_member_is_told_so() {
     let (one, two) = pair();
     two.directory.set(members(&[(2, &two.url)], &[1]));
     let _outboxes = one.outboxes();
-    time::timeout(PATIENCE, one.service.told.notified()).await.expect("told in time");
+    time::timeout(TIMEOUT, one.service.told.notified()).await.expect("told in time");
     assert_eq!(*one.service.dismissed.lock(), Some(Dismissal::Removed));
 }
 
@@ -169,21 +169,21 @@ fn known_and_present() -> (DurableState, DurableState) {
 }
 
 /// Returns the known durable states of a member to which member 1 has reported this one.
-fn heard_of_one(promises: &DurableState) -> Arc<Witnessed> {
-    let mut witnessed = Witnessed::default();
-    witnessed.learn(1, promises);
-    Arc::new(witnessed)
+fn heard_of_one(durable_state: &DurableState) -> Arc<PeerStates> {
+    let mut peer_states = PeerStates::default();
+    peer_states.learn(1, durable_state);
+    Arc::new(peer_states)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_with_an_older_copy_is_told_so_and_its_messages_are_refused() {
     let (one, two) = pair();
     let (known, present) = known_and_present();
-    two.directory.witness(DurableState::default(), heard_of_one(&known));
-    one.directory.witness(present, Arc::default());
+    two.directory.set_durable_states(DurableState::default(), heard_of_one(&known));
+    one.directory.set_durable_states(present, Arc::default());
     let outboxes = one.outboxes();
     outboxes.send(heartbeat(1, 2, 1));
-    time::timeout(PATIENCE, one.service.told.notified()).await.expect("told in time");
+    time::timeout(TIMEOUT, one.service.told.notified()).await.expect("told in time");
     let why = Some(Dismissal::Outdated { peer: 2, present, known });
     assert_eq!(*one.service.dismissed.lock(), why);
     assert!(two.waiting_event().is_none(), "nothing reached raft");
@@ -193,14 +193,14 @@ async fn a_member_with_an_older_copy_is_told_so_and_its_messages_are_refused() {
 async fn a_member_with_its_last_known_state_is_accepted_at_every_connection() {
     let (one, two) = pair();
     let (known, _) = known_and_present();
-    two.directory.witness(DurableState::default(), heard_of_one(&known));
+    two.directory.set_durable_states(DurableState::default(), heard_of_one(&known));
     for index in [41, 42] {
         let last = LogPosition { index, term: 7 };
-        one.directory.witness(DurableState { last, ..known }, Arc::default());
+        one.directory.set_durable_states(DurableState { last, ..known }, Arc::default());
         let outboxes = one.outboxes();
         let start = std::time::Instant::now();
         while !two.hears_within(TIMING.heartbeat) {
-            assert!(start.elapsed() < PATIENCE, "never let in");
+            assert!(start.elapsed() < TIMEOUT, "never let in");
             outboxes.send(heartbeat(1, 2, 1));
         }
     }
@@ -215,9 +215,9 @@ async fn another_cluster_cannot_declare_a_copy_outdated() {
     let members = Members { cluster_id: 8, ..Members::clone(&two.directory.applied()) };
     let joined =
         Joined { directory: Directory::new(other, Arc::new(members)), inbox: two.inbox.clone() };
-    joined.directory.witness(DurableState::default(), heard_of_one(&known));
+    joined.directory.set_durable_states(DurableState::default(), heard_of_one(&known));
     *two.service.joined.lock() = Some(joined);
-    one.directory.witness(present, Arc::default());
+    one.directory.set_durable_states(present, Arc::default());
     let outboxes = one.outboxes();
     outboxes.send(heartbeat(1, 2, 1));
     one.wait_for(|event| matches!(event, Event::Unreachable(2)));
@@ -262,7 +262,7 @@ async fn a_silent_sender_is_dropped() {
     let request = two.post("/raft/stream/appends", 1).body(reqwest::Body::wrap_stream(body));
     let answer = request.send().await.expect("an answer while the request goes on");
     assert_eq!(answer.status(), StatusCode::OK);
-    let _end = time::timeout(PATIENCE, answer.bytes()).await.expect("dropped in time");
+    let _end = time::timeout(TIMEOUT, answer.bytes()).await.expect("dropped in time");
 }
 
 /// Accepts streams and answers them, but never reads them. With `alive`, it keeps sending
@@ -311,7 +311,7 @@ async fn a_silent_receiver_is_redialled() {
     one.wait_for(|event| matches!(event, Event::Unreachable(2)));
     let start = Instant::now();
     while accepted.load(Ordering::Relaxed) <= 2 {
-        assert!(start.elapsed() < PATIENCE, "never redialled");
+        assert!(start.elapsed() < TIMEOUT, "never redialled");
         time::sleep(TIMING.heartbeat).await;
     }
     peer.abort();

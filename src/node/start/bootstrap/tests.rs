@@ -12,25 +12,25 @@ fn list(urls: &[&str]) -> Vec<ClusterEntry> {
     (1..).zip(urls).map(|(id, url)| ClusterEntry { id, url: (*url).to_owned() }).collect()
 }
 
-fn founding_with(id: u64, incarnation: u64, founders: Vec<ClusterEntry>) -> Founding {
-    Founding::new(id, founders, Agreement { incarnation, ..Agreement::default() })
+fn founding_with(id: u64, incarnation: u64, founders: Vec<ClusterEntry>) -> Bootstrap {
+    Bootstrap::new(id, founders, Agreement { incarnation, ..Agreement::default() })
 }
 
-fn founding(id: u64) -> Founding {
+fn founding(id: u64) -> Bootstrap {
     founding_with(id, 10 * id, founders())
 }
 
-fn restarted(founding: &Founding, founders: Vec<ClusterEntry>) -> Founding {
-    Founding::new(founding.id, founders, founding.agreement.clone())
+fn restarted(founding: &Bootstrap, founders: Vec<ClusterEntry>) -> Bootstrap {
+    Bootstrap::new(founding.id, founders, founding.agreement.clone())
 }
 
 /// Returns a founder's report, as the present version sends it.
-fn heard(of: &Founding) -> Heard {
+fn heard(of: &Bootstrap) -> Heard {
     Heard { hello: of.hello(), list: Some(of.list()) }
 }
 
 /// Delivers `other` to a founder, at each URL that it knows for that member.
-fn hear(one: &mut Founding, other: &Heard) -> Result<(), Fatal> {
+fn hear(one: &mut Bootstrap, other: &Heard) -> Result<(), Fatal> {
     for (id, url) in one.others() {
         if id == other.hello.member_id {
             one.hear(id, &url, other.clone())?;
@@ -39,7 +39,7 @@ fn hear(one: &mut Founding, other: &Heard) -> Result<(), Fatal> {
     Ok(())
 }
 
-fn exchange(all: &mut [Founding]) {
+fn exchange(all: &mut [Bootstrap]) {
     let said: Vec<_> = all.iter().map(heard).collect();
     for founding in all {
         for other in &said {
@@ -48,14 +48,14 @@ fn exchange(all: &mut [Founding]) {
     }
 }
 
-fn prepare(founding: &mut Founding) -> FoundingRecord {
+fn prepare(founding: &mut Bootstrap) -> FoundingRecord {
     let Step::Prepare(record) = founding.step() else { panic!("{:?}", founding.step()) };
     founding.agreement_mut().prepared = Some(record.clone());
     record
 }
 
 /// Lets a founder leave its record, if the others decline it.
-fn leave(founding: &mut Founding, others: &mut [&mut Founding]) -> Option<String> {
+fn leave(founding: &mut Bootstrap, others: &mut [&mut Bootstrap]) -> Option<String> {
     let Step::Leave(record) = founding.step() else { panic!("{:?}", founding.step()) };
     let declined = others.iter_mut().filter_map(|o| o.decline(&record).then_some(o.id)).collect();
     founding.leave(&record, &declined)
@@ -241,7 +241,7 @@ fn a_wiped_member_of_a_cluster_is_told_that_its_data_is_gone() {
 /// are killed between any two steps.
 struct World {
     dice: SmallRng,
-    all: Vec<Founding>,
+    all: Vec<Bootstrap>,
     /// Cluster to which each founder belongs for good.
     founded: Vec<Option<FoundingRecord>>,
     /// For each founder, the members known to have declined the record that it is leaving.
@@ -415,7 +415,7 @@ fn founders_that_get_one_list_in_the_end_found_one_cluster() {
             }
         }
         let first = world.founded[0].as_ref();
-        let steps: Vec<_> = world.all.iter().map(Founding::step).collect();
+        let steps: Vec<_> = world.all.iter().map(Bootstrap::step).collect();
         assert!(first.is_some_and(|r| r.founders.len() == urls.len()), "seed {seed}: {steps:?}");
         assert!(world.founded.iter().all(|record| record.as_ref() == first), "seed {seed}");
     }

@@ -27,7 +27,7 @@ struct Site {
     feed: WatchFeed,
     view: Arc<Mutex<View<MemoryEngine>>>,
     alarms: watch::Sender<Arc<Alarms>>,
-    watching: Arc<Watching>,
+    watching: Arc<WatchStreams>,
     cancel: CancellationToken,
     pump: JoinHandle<Result<(), Fatal>>,
 }
@@ -56,13 +56,13 @@ impl Site {
         let feed = WatchFeed::new(machine.revision(), 0);
         let view = Arc::new(Mutex::new(machine.view()));
         let cancel = CancellationToken::new();
-        let (alarms, soundness) = Soundness::new(1, Arc::default());
+        let (alarms, corruption_mark) = CorruptionMark::new(1, Arc::default());
         let present = Arc::clone(&view);
-        let (watching, pump) = Watching::new(
+        let (watching, pump) = WatchStreams::new(
             Options::default(),
             feed.clone(),
             Arc::new(move || present.lock().clone()),
-            soundness,
+            corruption_mark,
             Metrics::new(),
             cancel.clone(),
         );

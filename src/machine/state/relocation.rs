@@ -15,7 +15,7 @@ use crate::{
 
 /// Bytes of records copied for each byte written. This is more than new writes can add as pointers
 /// meanwhile, so that the copying comes to an end.
-const SETTLED_FOR_WRITTEN: usize = 2;
+const RELOCATED_FOR_WRITTEN: usize = 2;
 
 /// Bytes written until the next copying, and the maximum bytes copied at once: those are in memory
 /// together.
@@ -28,7 +28,7 @@ const TELL_AFTER_BYTES: usize = 256 << 20;
 
 /// Progress of copying large records out of compacted changes.
 #[derive(Debug)]
-pub(super) struct Settling {
+pub(super) struct Relocation {
     /// Minimum bytes of a record that is stored only in its change.
     point_from: usize,
     /// No pointer refers to a change before this revision.
@@ -39,13 +39,13 @@ pub(super) struct Settling {
     untold: usize,
 }
 
-impl Default for Settling {
+impl Default for Relocation {
     fn default() -> Self {
         Self { point_from: large_values::POINTED_BYTES, from: 0, written: 0, untold: 0 }
     }
 }
 
-impl Settling {
+impl Relocation {
     pub fn note_written(&mut self, bytes: usize) {
         self.written += bytes;
     }
@@ -55,19 +55,19 @@ impl<E: Engine> StateMachine<E> {
     /// Sets the minimum bytes of a record that is stored only in its change. The default is 4 KiB.
     #[must_use]
     pub fn pointing_from(mut self, bytes: usize) -> Self {
-        self.settling.point_from = bytes;
+        self.relocation.point_from = bytes;
         self
     }
 
     /// Returns the minimum bytes of a record that is stored only in its change, or `None` if the
     /// database format does not allow pointers yet.
     pub(super) fn point_from(&self) -> Option<usize> {
-        (self.format >= Some(format::POINTED)).then_some(self.settling.point_from)
+        (self.format >= Some(format::POINTED)).then_some(self.relocation.point_from)
     }
 
     /// Returns whether no pointer refers to a change that a compaction has made obsolete.
-    pub fn is_settled(&self) -> bool {
-        self.settling.from >= compaction::changes_from(&self.applied)
+    pub fn is_relocated(&self) -> bool {
+        self.relocation.from >= compaction::changes_from(&self.applied)
     }
 
     /// Copies about `max_bytes` of records out of changes that a compaction has made obsolete, so
@@ -76,37 +76,37 @@ impl<E: Engine> StateMachine<E> {
     ///
     /// # Errors
     /// As [`StateMachine::apply`].
-    pub fn settle(&mut self, max_bytes: usize) -> Result<bool, Fatal> {
-        if self.is_settled() {
+    pub fn relocate(&mut self, max_bytes: usize) -> Result<bool, Fatal> {
+        if self.is_relocated() {
             return Ok(false);
         }
-        let changes = self.settling.from..compaction::changes_from(&self.applied);
-        let (batch, from) = large_values::settle(self.store.whole(), changes, max_bytes)?;
-        self.settling.from = from;
+        let changes = self.relocation.from..compaction::changes_from(&self.applied);
+        let (batch, from) = large_values::relocate(self.store.whole(), changes, max_bytes)?;
+        self.relocation.from = from;
         if !batch.is_empty() {
-            self.settling.untold += batch.bytes();
+            self.relocation.untold += batch.bytes();
             self.epoch.begin();
             self.engine().write(batch, false)?;
             self.epoch.end(self.applied.revision, self.applied.compacted);
         }
-        if self.is_settled() || self.settling.untold >= TELL_AFTER_BYTES {
+        if self.is_relocated() || self.relocation.untold >= TELL_AFTER_BYTES {
             self.tell_floor();
         }
-        Ok(!self.is_settled())
+        Ok(!self.is_relocated())
     }
 
-    /// Like [`StateMachine::settle`], with an amount that keeps up with the bytes written. Call it
+    /// Like [`StateMachine::relocate`], with an amount that keeps up with the bytes written. Call it
     /// between batches.
     ///
     /// # Errors
     /// As [`StateMachine::apply`].
-    pub fn settle_for_written(&mut self) -> Result<(), Fatal> {
-        if self.is_settled() {
-            self.settling.written = 0;
-        } else if self.settling.written >= STEP_BYTES {
-            let written = self.settling.written.min(MOST_BYTES / SETTLED_FOR_WRITTEN);
-            self.settling.written -= written;
-            self.settle(written * SETTLED_FOR_WRITTEN)?;
+    pub fn relocate_for_written(&mut self) -> Result<(), Fatal> {
+        if self.is_relocated() {
+            self.relocation.written = 0;
+        } else if self.relocation.written >= STEP_BYTES {
+            let written = self.relocation.written.min(MOST_BYTES / RELOCATED_FOR_WRITTEN);
+            self.relocation.written -= written;
+            self.relocate(written * RELOCATED_FOR_WRITTEN)?;
         }
         Ok(())
     }
@@ -115,16 +115,16 @@ impl<E: Engine> StateMachine<E> {
     pub(super) fn note_compaction(&mut self) -> Result<(), Fatal> {
         // Copies nothing, but finds out whether any pointer refers to the compacted changes.
         // Usually none does, and they can be dropped at once.
-        self.settle(0)?;
+        self.relocate(0)?;
         self.tell_floor();
         Ok(())
     }
 
     /// Advances the floor of the storage engine, below which it may drop history.
     fn tell_floor(&mut self) {
-        self.settling.untold = 0;
+        self.relocation.untold = 0;
         let needed = compaction::changes_from(&self.applied);
-        let pointed = if mutant!(ForgetPointed) { needed } else { self.settling.from };
+        let pointed = if mutant!(ForgetPointed) { needed } else { self.relocation.from };
         self.engine().floor().compacted(self.applied.compacted, needed.min(pointed));
     }
 }

@@ -12,7 +12,7 @@
 
 use std::{collections::BTreeMap, fmt};
 
-use crate::proto::{self, LogPosition, MemberPromises};
+use crate::proto::{self, LogPosition, PeerState};
 
 /// The persisted raft state of a member that other members rely on.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -65,9 +65,9 @@ impl fmt::Display for DurableState {
 
 /// The newest durable state that each other member has reported to this one.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Witnessed(BTreeMap<u64, DurableState>);
+pub struct PeerStates(BTreeMap<u64, DurableState>);
 
-impl Witnessed {
+impl PeerStates {
     /// Returns the newest state that `member` has reported.
     pub fn of(&self, member: u64) -> Option<&DurableState> {
         self.0.get(&member)
@@ -89,23 +89,23 @@ impl Witnessed {
     }
 }
 
-impl From<&Witnessed> for proto::Witnessed {
-    fn from(witnessed: &Witnessed) -> Self {
-        let member = |(&id, promises): (&u64, &DurableState)| {
-            let DurableState { term, vote, last } = *promises;
-            MemberPromises { id, term, vote, last: Some(last) }
+impl From<&PeerStates> for proto::PeerStates {
+    fn from(peer_states: &PeerStates) -> Self {
+        let member = |(&id, durable_state): (&u64, &DurableState)| {
+            let DurableState { term, vote, last } = *durable_state;
+            PeerState { id, term, vote, last: Some(last) }
         };
-        Self { members: witnessed.0.iter().map(member).collect() }
+        Self { members: peer_states.0.iter().map(member).collect() }
     }
 }
 
-impl From<proto::Witnessed> for Witnessed {
-    fn from(stored: proto::Witnessed) -> Self {
-        let promises = |member: MemberPromises| {
-            let MemberPromises { id, term, vote, last } = member;
+impl From<proto::PeerStates> for PeerStates {
+    fn from(stored: proto::PeerStates) -> Self {
+        let durable_state = |member: PeerState| {
+            let PeerState { id, term, vote, last } = member;
             (id, DurableState { term, vote, last: last.unwrap_or_default() })
         };
-        Self(stored.members.into_iter().map(promises).collect())
+        Self(stored.members.into_iter().map(durable_state).collect())
     }
 }
 
@@ -114,22 +114,22 @@ mod tests {
     use super::*;
 
     /// Creates a state from term and vote, then index and term of the last entry.
-    fn promises(term: u64, vote: u64, index: u64, last_term: u64) -> DurableState {
+    fn durable_state(term: u64, vote: u64, index: u64, last_term: u64) -> DurableState {
         DurableState { term, vote, last: LogPosition { index, term: last_term } }
     }
 
     #[test]
     fn an_older_copy_is_detected_by_its_term_vote_or_log() {
-        let known = promises(7, 2, 41, 7);
+        let known = durable_state(7, 2, 41, 7);
         for older in [
-            promises(6, 2, 41, 6),
-            promises(6, 9, 99, 6),
-            promises(7, 2, 40, 7),
-            promises(7, 0, 41, 7),
-            promises(7, 3, 41, 7),
+            durable_state(6, 2, 41, 6),
+            durable_state(6, 9, 99, 6),
+            durable_state(7, 2, 40, 7),
+            durable_state(7, 0, 41, 7),
+            durable_state(7, 3, 41, 7),
             // A longer log, but with entries that the leader of term 7 has replaced.
-            promises(7, 2, 60, 6),
-            promises(0, 0, 0, 0),
+            durable_state(7, 2, 60, 6),
+            durable_state(0, 0, 0, 0),
         ] {
             assert!(older.are_behind(&known), "{older}");
         }
@@ -137,51 +137,54 @@ mod tests {
 
     #[test]
     fn a_log_that_a_new_leader_shortened_is_not_an_older_copy() {
-        let known = promises(7, 2, 41, 7);
+        let known = durable_state(7, 2, 41, 7);
         for present in [
             known,
-            promises(7, 2, 42, 7),
+            durable_state(7, 2, 42, 7),
             // A new leader replaced the end of the log by fewer entries, and by older ones at
             // first.
-            promises(8, 0, 12, 8),
-            promises(8, 3, 12, 5),
-            promises(9, 0, 0, 0),
+            durable_state(8, 0, 12, 8),
+            durable_state(8, 3, 12, 5),
+            durable_state(9, 0, 0, 0),
         ] {
             assert!(!present.are_behind(&known), "{present}");
         }
-        let without_vote = promises(7, 0, 41, 0);
-        assert!(!promises(7, 3, 41, 6).are_behind(&without_vote), "nobody heard of a vote");
-        assert!(!promises(0, 0, 0, 0).are_behind(&DurableState::default()), "nothing is known");
+        let without_vote = durable_state(7, 0, 41, 0);
+        assert!(!durable_state(7, 3, 41, 6).are_behind(&without_vote), "nobody heard of a vote");
+        assert!(
+            !durable_state(0, 0, 0, 0).are_behind(&DurableState::default()),
+            "nothing is known"
+        );
     }
 
     #[test]
     fn durable_states_can_be_learned_in_any_order() {
         let heard = [
-            promises(5, 1, 30, 5),
-            promises(7, 0, 12, 0),
-            promises(7, 2, 0, 0),
-            promises(7, 0, 41, 7),
-            promises(6, 3, 90, 6),
+            durable_state(5, 1, 30, 5),
+            durable_state(7, 0, 12, 0),
+            durable_state(7, 2, 0, 0),
+            durable_state(7, 0, 41, 7),
+            durable_state(6, 3, 90, 6),
         ];
         for start in 0..heard.len() {
             let mut known = DurableState::default();
             for at in 0..heard.len() {
                 known.learn(&heard[(start + 2 * at) % heard.len()]);
             }
-            assert_eq!(known, promises(7, 2, 41, 7));
+            assert_eq!(known, durable_state(7, 2, 41, 7));
             assert!(!known.learn(&heard[start]), "nothing of it is news now");
         }
     }
 
     #[test]
     fn a_removed_member_is_forgotten_and_the_rest_survives_the_disk() {
-        let mut witnessed = Witnessed::default();
-        assert!(witnessed.learn(2, &promises(7, 2, 41, 7)));
-        assert!(witnessed.learn(3, &promises(6, 0, 9, 0)));
-        assert!(!witnessed.learn(3, &promises(5, 0, 90, 5)));
-        witnessed.forget(&[2]);
-        assert_eq!(Witnessed::from(proto::Witnessed::from(&witnessed)), witnessed);
-        assert_eq!(witnessed.of(2), None);
-        assert_eq!(witnessed.of(3), Some(&promises(6, 0, 9, 0)));
+        let mut peer_states = PeerStates::default();
+        assert!(peer_states.learn(2, &durable_state(7, 2, 41, 7)));
+        assert!(peer_states.learn(3, &durable_state(6, 0, 9, 0)));
+        assert!(!peer_states.learn(3, &durable_state(5, 0, 90, 5)));
+        peer_states.forget(&[2]);
+        assert_eq!(PeerStates::from(proto::PeerStates::from(&peer_states)), peer_states);
+        assert_eq!(peer_states.of(2), None);
+        assert_eq!(peer_states.of(3), Some(&durable_state(6, 0, 9, 0)));
     }
 }

@@ -18,7 +18,7 @@ use super::{
     sharing::{DATA, HEADERS, RESET, next_frame},
     *,
 };
-use crate::net::listener::{Held, Service as Answering, Tally};
+use crate::net::listener::{Held, RequestCount, Service as Answering};
 
 /// Beginning of an HTTP/2 connection whose streams accept no data until a window update.
 const TAKES_NOTHING: &[u8] =
@@ -88,7 +88,7 @@ impl Held for MayRest {
 impl Answering for Restful {
     type Held = MayRest;
 
-    async fn answer(&self, request: Request, _: &Tally) -> (Response, MayRest) {
+    async fn answer(&self, request: Request, _: &RequestCount) -> (Response, MayRest) {
         let body = Body::from_stream(futures_util::stream::iter(
             ["some", "more"].map(std::io::Result::Ok),
         ));
@@ -183,7 +183,7 @@ async fn an_http2_client_that_does_not_answer_pings_is_disconnected() {
     let opening = [super::listening::HTTP2_BEGINNING, acknowledgement].concat();
     socket.write_all(&opening).await.expect("sent");
     let mut rest = Vec::new();
-    let cut = time::timeout(PATIENCE, socket.read_to_end(&mut rest)).await;
+    let cut = time::timeout(TIMEOUT, socket.read_to_end(&mut rest)).await;
     let _reset = cut.expect("cut in time");
     shutdown.cancel();
     server.await.expect("no panic");
