@@ -67,9 +67,10 @@ cluster: build ## build and run the three nodes of the Procfile
 
 # Builds one of the tests too, so that the dependencies have the same features as for all tests.
 # Otherwise cargo would build RocksDB once for each set of features. If it is prebuilt, `run` and
-# `cluster` build nothing but the server.
+# `cluster` build nothing but the server, without optimisation.
 PARTS = --workspace --bins --test tidy
-run cluster: PARTS = $(if $(prebuilt),--package metastore --bin metastore,--workspace --bins --test tidy)
+QUICK = --package metastore --bin metastore --config .cargo/quick.toml
+run cluster: PARTS = $(if $(prebuilt),$(QUICK),--workspace --bins --test tidy)
 build: deps $(LEARNED) ## build the program (PROFILE=release for an optimised one, PROFILE=pgo for the fastest)
 	$(if $(LEARNED),RUSTFLAGS="$(RUSTFLAGS) $(USE_LEARNED)") $(CARGO) build --profile $(PROFILE) $(PARTS)
 
