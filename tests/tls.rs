@@ -6,6 +6,8 @@ mod authority;
 mod changing;
 #[path = "tls/clients.rs"]
 mod clients;
+#[path = "tls/curl.rs"]
+mod curl;
 #[path = "tls/files.rs"]
 mod files;
 #[path = "tls/peers.rs"]

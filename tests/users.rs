@@ -34,6 +34,14 @@ async fn every_call_needs_the_permissions_of_the_table() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn streams_elections_and_changes_of_users_need_the_permissions_of_the_table() {
+    let member = Member::start().await;
+    set_up(&member.channel).await;
+    table::check_remaining(&member.channel).await;
+    member.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_watch_needs_the_right_to_read_its_range() {
     let member = Member::start().await;
     set_up(&member.channel).await;
@@ -65,6 +73,11 @@ async fn every_route_needs_the_permissions_of_the_table() {
         (&put, "/b", "value", [401, 204, 204]),
         (&put, "/x", "value", [401, 403, 204]),
         (&put, "/b?lease=13", "value", [401, 403, 204]),
+        (&get, "/-/leases", "", [401, 403, 200]),
+        (&get, "/-/leases/13", "", [401, 403, 200]),
+        (&post, "/-/leases/13/keepalive", "", [401, 403, 200]),
+        (&delete, "/-/leases/13", "", [401, 403, 204]),
+        (&delete, "/x", "", [401, 403, 204]),
         (&delete, "/x?prefix", "", [401, 403, 200]),
         (&post, "/-/txn", r#"{"then":[{"put":{"key":"a","value":"1"}}]}"#, [401, 200, 200]),
         (&post, "/-/txn", r#"{"else":[{"get":{"key":"x"}}]}"#, [401, 403, 200]),
@@ -76,10 +89,12 @@ async fn every_route_needs_the_permissions_of_the_table() {
         (&get, "/-/members", "", [401, 200, 200]),
         (&post, "/-/members", "{}", [401, 403, 400]),
         (&delete, "/-/members/42", "", [401, 403, 404]),
+        (&put, "/-/members/42", "{}", [401, 403, 400]),
+        (&post, "/-/members/42/promote", "", [401, 403, 404]),
         (&post, "/-/leader/42", "", [401, 403, 404]),
         (&post, "/-/compact", r#"{"revision":1}"#, [401, 403, 204]),
         (&get, "/-/hash", "", [401, 403, 200]),
-        (&post, "/4", "http://a:1", [401, 403, 201]),
+        (&post, "/4", "http://127.0.0.1:1", [401, 403, 201]),
         (&get, "/-/health", "", [200; 3]),
         (&get, "/-/metrics", "", [200; 3]),
         (&get, "/readyz", "", [200; 3]),

@@ -10,13 +10,36 @@ const ROOT: [&str; 2] = ["--user", "root:secret"];
 
 #[tokio::test(flavor = "multi_thread")]
 async fn etcdctl_runs_every_command_for_users() {
-    let cluster = Cluster::start(3).await;
-    let Some(etcdctl) = Etcdctl::new(&cluster) else { return };
+    run_every_command(&Cluster::start(3).await, &ROOT).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn etcdctl_runs_every_command_with_a_certificate() {
+    let mut cluster = Cluster::new(3);
+    let authority = Authority::new(cluster.dir(), "ca");
+    let [member, root] = ["member", "root"].map(|name| authority.issue(name, |_| {}));
+    for id in 1..=3 {
+        let node = cluster.node_mut(id);
+        node.set("--cert-file", member.cert());
+        node.set("--key-file", member.key());
+        node.set("--trusted-ca-file", authority.file());
+        node.set("--client-cert-auth", "true");
+        // The other users have no certificates.
+        node.set("--allow-plain-http", "true");
+    }
+    cluster.start_all().await;
+    let root = ["--cacert", &authority.file(), "--cert", &root.cert(), "--key", &root.key()];
+    run_every_command(&cluster, &root).await;
+}
+
+/// Runs all commands for users. The options in `root` identify the administrator.
+async fn run_every_command(cluster: &Cluster, root: &[&str]) {
+    let Some(etcdctl) = Etcdctl::new(cluster) else { return };
     let password = ["--interactive=false"];
     let add = [&["user", "add", "root"][..], &password].concat();
     assert_eq!(etcdctl.with_input(&add, "secret\n").await, "User root created");
     assert_eq!(etcdctl.ok(&["auth", "enable"]).await, "Authentication Enabled");
-    let as_root = async |arguments: &[&str]| etcdctl.ok(&[&ROOT, arguments].concat()).await;
+    let as_root = async |arguments: &[&str]| etcdctl.ok(&[root, arguments].concat()).await;
     for (arguments, expected) in [
         (&["user", "add", "ann:old"][..], "User ann created"),
         (&["user", "add", "--no-password", "certified"], "User certified created"),
@@ -43,7 +66,7 @@ async fn etcdctl_runs_every_command_for_users() {
     ] {
         assert_eq!(as_root(arguments).await, expected, "{arguments:?}");
     }
-    let change = [&ROOT[..], &["user", "passwd", "ann", "--interactive=false"]].concat();
+    let change = [root, &["user", "passwd", "ann", "--interactive=false"]].concat();
     assert_eq!(etcdctl.with_input(&change, "new\n").await, "Password updated");
     let as_ann = ["--user", "ann:new"];
     assert_eq!(etcdctl.ok(&[&as_ann[..], &["put", "app/a", "1"]].concat()).await, "OK");

@@ -207,7 +207,7 @@ async fn idle_watch_through_json_sends_no_keepalive_lines() {
 }
 
 /// Opens a WebSocket to a path. Returns an error if the node refuses the upgrade.
-async fn web_socket(
+pub async fn web_socket(
     port: Port,
     path: &str,
     headers: &[(&'static str, &str)],
@@ -221,7 +221,7 @@ async fn web_socket(
 }
 
 /// Returns the next JSON message of a WebSocket.
-async fn told(socket: &mut WebSocketStream<TcpStream>) -> Value {
+pub async fn told(socket: &mut WebSocketStream<TcpStream>) -> Value {
     loop {
         let message = timeout(DEADLINE, socket.next()).await.expect("in time");
         match message.expect("the watch goes on").expect("a message") {

@@ -1,8 +1,14 @@
 //! Users over HTTP with a real process: the log of denied requests, and the port for monitoring.
 
+use std::{fs, path::Path};
+
+use futures_util::SinkExt as _;
+
 use super::{
     Server,
-    process::{eventually, free_port},
+    gateway::{told, web_socket},
+    process::{Cluster, DEADLINE, eventually, free_port, report},
+    wire::Connection,
     wire::Port,
 };
 
@@ -76,4 +82,229 @@ async fn monitoring_port_has_pages_without_a_user_and_nothing_else() {
     }
     monitoring.send("PUT", "/metrics", &[], b"v").await.refused(404, "unknown_path");
     monitoring.post("/-/compact", r#"{"revision":1}"#).await.refused(404, "unknown_path");
+}
+
+const ANN: &str = r#"{"name":"ann","password":"unguessable"}"#;
+
+/// Adds a user without permissions. Returns a token.
+async fn add_ann(port: Port) -> String {
+    port.send("POST", "/v3/auth/user/add", &[LOGIN], ANN.as_bytes()).await.is(200);
+    log_in(port, ANN).await
+}
+
+async fn log_in(port: Port, user: &str) -> String {
+    let answer = port.post("/v3/auth/authenticate", user).await.is(200).json();
+    answer["token"].as_str().expect("a token").to_owned()
+}
+
+/// Sends a request without credentials, and does not wait for the answer.
+async fn begin(port: Port, request: &str, body: &str) -> Connection {
+    let mut connection = port.connect().await;
+    let head = format!("{request} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {}", body.len());
+    connection.write(format!("{head}\r\n\r\n{body}").as_bytes()).await;
+    connection
+}
+
+async fn metric(port: Port, name: &str) -> usize {
+    let metrics = String::from_utf8(port.get("/-/metrics").await.is(200).body).expect("text");
+    let value = metrics.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok());
+    value.expect("the metric")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_joining_member_takes_nobody_for_an_administrator() {
+    let mut cluster = Cluster::start(1).await;
+    let first = Port(cluster.node(1).client_port());
+    first.put("/a", "1").await.is(204);
+    enable_users(first).await;
+    let url = cluster.prepare_joiner(2).peer_url();
+    first.send("POST", "/2", &[LOGIN], url.as_bytes()).await.is(204);
+    cluster.node_mut(1).pause();
+    cluster.node_mut(2).set("--request-timeout", "30s");
+    cluster.node_mut(2).spawn();
+    eventually("the client port", async || cluster.http(2).readyz().await).await;
+    let joining = Port(cluster.node(2).client_port());
+    let mut waiting = Vec::new();
+    for (request, body) in [
+        ("POST /v3/maintenance/snapshot", "{}"),
+        ("POST /v3/kv/compaction", r#"{"revision":2}"#),
+        ("POST /v3/maintenance/alarm", r#"{"action":"DEACTIVATE","alarm":"NOSPACE"}"#),
+        ("POST /v3/cluster/member/remove", r#"{"ID":9}"#),
+        ("POST /v3/cluster/member/list", r#"{"linearizable":true}"#),
+        ("POST /-/compact", r#"{"revision":2}"#),
+        ("POST /3", "http://127.0.0.1:1"),
+        ("POST /-/leader/1", ""),
+    ] {
+        waiting.push((request, begin(joining, request, body).await));
+    }
+    eventually("all requests wait", async || {
+        (metric(joining, "metastore_http_requests_in_flight").await > waiting.len()).then_some(())
+    })
+    .await;
+    cluster.node_mut(1).resume();
+    for (request, mut connection) in waiting {
+        let answer = connection.answer(false).await;
+        let is_anonymous = String::from_utf8_lossy(&answer.body).contains("user name is empty");
+        assert!(answer.status == 401 || is_anonymous, "{request}: {}", answer.status);
+    }
+}
+
+#[tokio::test]
+async fn a_watch_without_a_user_ends_when_users_are_enforced() {
+    let server = Server::start().await;
+    let port = server.port();
+    let mut watch = begin(port, "GET /a?watch", "").await;
+    watch.streamed().await.is(200);
+    enable_users(port).await;
+    port.send("PUT", "/a", &[LOGIN], b"private").await.is(204);
+    let mut sent = String::new();
+    while let Some(chunk) = watch.chunk().await {
+        sent += &String::from_utf8_lossy(&chunk);
+        assert!(!sent.contains("private"), "{sent}");
+    }
+    assert!(sent.contains("unauthenticated"), "{sent}");
+}
+
+#[tokio::test]
+async fn denials_of_streams_locks_and_administration_are_counted() {
+    let server = Server::start().await;
+    let port = server.port();
+    enable_users(port).await;
+    let token = add_ann(port).await;
+    let ann = [("Authorization", token.as_str())];
+    port.send("POST", "/v3/maintenance/defragment", &ann, b"{}").await.is(403);
+    server.node.wait_log("user: ann, request: /etcdserverpb.Maintenance/Defragment").await;
+    port.send("POST", "/v3/lock/lock", &ann, br#"{"name":"YQ=="}"#).await;
+    port.post("/v3/lease/keepalive", r#"{"ID":1}"#).await;
+    assert!(watch_over_web_socket(port, ann[0]).await.contains("permission denied"));
+    assert_eq!(metric(port, "metastore_auth_denied_total").await, 4);
+    let refusal = port.send("GET", "/-/hash", &ann, b"").await.is(403).json().to_string();
+    assert!(refusal.contains("the role root"), "{refusal}");
+}
+
+/// Creates a watch. Returns the first response.
+async fn watch_over_web_socket(port: Port, header: (&'static str, &str)) -> String {
+    let mut socket = web_socket(port, "/v3/watch", &[header]).await.expect("a WebSocket");
+    socket.send(r#"{"create_request":{"key":"YQ=="}}"#.into()).await.expect("sent");
+    told(&mut socket).await.to_string()
+}
+
+#[tokio::test]
+async fn a_web_socket_takes_the_token_from_either_header() {
+    let server = Server::start().await;
+    enable_users(server.port()).await;
+    let token = log_in(server.port(), ROOT).await;
+    for (name, prefix) in [("Sec-WebSocket-Protocol", "Bearer,"), ("Authorization", "Bearer")] {
+        let first =
+            watch_over_web_socket(server.port(), (name, &format!("{prefix} {token}"))).await;
+        assert!(first.contains("created") && !first.contains("cancel"), "{name}: {first}");
+    }
+}
+
+#[tokio::test]
+async fn a_claimed_name_stays_within_one_short_log_line() {
+    let server = Server::start().await;
+    enable_users(server.port()).await;
+    let login = format!(r#"{{"name":"a\nb{}"}}"#, "c".repeat(10_000));
+    server.port().post("/v3/auth/authenticate", &login).await.is(400);
+    server.node.wait_log("left_out").await;
+    assert!(
+        server.node.log().lines().any(|line| line.contains(r"user: a\nbc") && line.len() < 1_000)
+    );
+}
+
+/// Returns whether a file at or below this path contains a text.
+fn is_stored(path: &Path, text: &str) -> bool {
+    match fs::read_dir(path) {
+        Ok(entries) => entries.flatten().any(|entry| is_stored(&entry.path(), text)),
+        Err(_) => String::from_utf8_lossy(&fs::read(path).expect("a file")).contains(text),
+    }
+}
+
+#[tokio::test]
+async fn passwords_and_tokens_reach_neither_the_log_nor_the_disk() {
+    let mut server = Server::new();
+    server.node.set("--log-level", "debug");
+    server.node.set("--bcrypt-cost", "5");
+    server.node.start().await;
+    let port = server.port();
+    enable_users(port).await;
+    let token = add_ann(port).await;
+    port.send("POST", "/v3/auth/user/changepw", &[LOGIN], ANN.as_bytes()).await.is(200);
+    let refusal = port.send("GET", "/a", &[("Authorization", &token)], b"").await.is(401).json();
+    server.node.wait_log("request denied").await;
+    // An orderly stop would compress the data.
+    server.node.kill();
+    assert!(is_stored(&server.node.data(), "JDJiJDA1"), "a hash of cost 5, in base64");
+    for secret in ["unguessable", &token[..16]] {
+        assert!(!is_stored(&server.node.data(), secret), "{secret}");
+        assert!(!format!("{refusal}{}", server.node.log()).contains(secret), "{secret}");
+    }
+}
+
+#[tokio::test]
+async fn a_signed_token_survives_a_restart_but_no_change_of_users() {
+    let mut server = Server::new();
+    let key = tempfile::NamedTempFile::new().expect("a file");
+    fs::write(&key, "the secret of all members").expect("a key");
+    let option = format!("jwt,sign-method=HS256,priv-key={}", key.path().display());
+    server.node.set("--auth-token", option);
+    server.node.start().await;
+    let port = server.port();
+    enable_users(port).await;
+    let token = format!("Bearer {}", log_in(port, ROOT).await);
+    let root = [("Authorization", token.as_str())];
+    server.node.stop().await;
+    server.node.start().await;
+    port.send("PUT", "/a", &root, b"1").await.is(204);
+    add_ann(port).await;
+    // A 503 would make the client repeat the request with the same token.
+    port.send("GET", "/a", &root, b"").await.refused(401, "unauthenticated");
+    port.send("GET", "/-/hash", &root, b"").await.refused(401, "unauthenticated");
+}
+
+#[tokio::test]
+async fn an_empty_or_public_secret_for_tokens_is_refused() {
+    let key = tempfile::NamedTempFile::new().expect("a file");
+    for (option, content, reason) in
+        [("priv-key", "\n", "is empty"), ("pub-key", "a", "no public key")]
+    {
+        let mut server = Server::new();
+        fs::write(&key, content).expect("a key");
+        let option = format!("jwt,sign-method=HS256,{option}={}", key.path().display());
+        server.node.set("--auth-token", option);
+        server.node.spawn();
+        assert_eq!(server.node.wait_exit(DEADLINE).await, Some(1));
+        assert!(server.node.failure().contains(reason), "{}", server.node.failure());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_restored_with_an_https_peer_url_asks_for_the_old_password() {
+    let server = Server::start().await;
+    server.port().put("/a", "1").await.is(204);
+    enable_users(server.port()).await;
+    let mut restored = Cluster::new(1);
+    let [file, data] =
+        ["backup.db", "data"].map(|name| restored.dir().join(name).display().to_string());
+    report(&[
+        "snapshot",
+        "save",
+        &file,
+        "--endpoint",
+        server.node.http().url(),
+        "--user",
+        "root:secret",
+    ]);
+    let node = restored.node_mut(1);
+    let url = node.peer_url().replace("http:", "https:");
+    report(&["snapshot", "restore", &file, "--data-dir", &data, "--cluster", &url]);
+    node.set("--cluster", url.clone());
+    node.set("--peer-auto-tls", "true");
+    node.start().await;
+    let port = Port(node.client_port());
+    port.get("/a").await.is(401);
+    assert_eq!(port.send("GET", "/a", &[LOGIN], b"").await.is(200).body, b"1");
+    let members = port.send("GET", "/-/members", &[LOGIN], b"").await.json();
+    assert_eq!(members["members"][0]["peer_url"], url);
 }

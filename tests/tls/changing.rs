@@ -9,6 +9,7 @@ use std::{
 };
 
 use reqwest::Method;
+use tokio::task::JoinHandle;
 
 use super::{
     authority::Authority,
@@ -75,6 +76,11 @@ async fn members_change_to_https_one_by_one_under_load() {
         })
         .await;
     }
+    finish(&cluster, writers, &stop).await;
+}
+
+/// Stops the writers, and checks that every acknowledged key is there.
+async fn finish(cluster: &Cluster, writers: Vec<JoinHandle<usize>>, stop: &AtomicBool) {
     stop.store(true, Ordering::Relaxed);
     for (writer, name) in writers.into_iter().zip(0..) {
         let written = writer.await.expect("the writer goes on");
@@ -85,4 +91,36 @@ async fn members_change_to_https_one_by_one_under_load() {
         }
     }
     cluster.assert_same_state().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn clients_change_to_https_under_load() {
+    let mut cluster = Cluster::start(3).await;
+    let authority = Authority::new(cluster.dir(), "ca");
+    let files = authority.issue("member", |_| {});
+    let plain: Vec<_> =
+        (1..=3).map(|id| Endpoint::new(id, cluster.node(id).client_port())).collect();
+    let stop = Arc::new(AtomicBool::new(false));
+    let before = tokio::spawn(write(plain.clone(), 0, Arc::clone(&stop)));
+    for id in 1..=3 {
+        let node = cluster.node_mut(id);
+        node.stop().await;
+        node.set("--cert-file", files.cert());
+        node.set("--key-file", files.key());
+        node.set("--allow-plain-http", "true");
+        node.use_tls(authority.client(None));
+        node.start().await;
+    }
+    plain[0].put("still", "served").await;
+    stop.store(true, Ordering::Relaxed);
+    let stop = Arc::new(AtomicBool::new(false));
+    let after = tokio::spawn(write(cluster.endpoints(), 1, Arc::clone(&stop)));
+    for (id, plain) in (1..).zip(plain) {
+        let node = cluster.node_mut(id);
+        node.stop().await;
+        node.unset("--allow-plain-http");
+        node.start().await;
+        plain.expect(400, Method::GET, "/still", "").await;
+    }
+    finish(&cluster, vec![before, after], &stop).await;
 }

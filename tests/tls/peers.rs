@@ -1,10 +1,11 @@
 //! Clusters whose members speak TLS to each other.
 
+use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 use reqwest::Method;
 
 use super::{
     authority::{Authority, Files},
-    process::{Cluster, Endpoint, eventually},
+    process::{Cluster, DEADLINE, Endpoint, eventually},
 };
 
 /// Returns the peer URLs of a cluster of three, with this scheme.
@@ -102,4 +103,33 @@ async fn members_with_another_common_name_are_refused_on_both_sides() {
         (reply.status == 204).then_some(())
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn members_connect_with_a_separate_client_certificate() {
+    let mut cluster = Cluster::new(3);
+    let authority = Authority::new(cluster.dir(), "ca");
+    let list = list(&cluster, "https");
+    let server = authority.issue("server", |params| params.extended_key_usages = vec![ServerAuth]);
+    let client = authority.issue("client", |params| params.extended_key_usages = vec![ClientAuth]);
+    for id in 1..=3 {
+        certify(&mut cluster, id, &authority, &server);
+        let node = cluster.node_mut(id);
+        node.set("--cluster", list.clone());
+        node.set("--peer-client-cert-file", client.cert());
+        node.set("--peer-client-key-file", client.key());
+    }
+    cluster.start_all().await;
+    cluster.http(1).put("key", "value").await;
+    assert_eq!(cluster.http(3).get("key").await.as_deref(), Some("value"));
+
+    let node = cluster.node_mut(1);
+    node.kill();
+    node.set("--peer-client-key-file", server.key());
+    for reason in ["correct --peer-client-cert-file", "without --peer-client-key-file"] {
+        node.spawn();
+        assert_ne!(node.wait_exit(DEADLINE).await, Some(0));
+        assert!(node.failure().contains(reason), "{}", node.failure());
+        node.unset("--peer-client-key-file");
+    }
 }

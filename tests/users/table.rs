@@ -17,7 +17,10 @@ use metastore::proto::{
         lease_client::LeaseClient, maintenance_client::MaintenanceClient,
         request_op::Request as Op, watch_client::WatchClient, watch_request::RequestUnion, *,
     },
-    v3electionpb::{LeaderRequest, election_client::ElectionClient},
+    v3electionpb::{
+        CampaignRequest, LeaderKey, LeaderRequest, ProclaimRequest, ResignRequest,
+        election_client::ElectionClient,
+    },
     v3lockpb::{LockRequest, UnlockRequest, lock_client::LockClient},
 };
 use tonic::{Code, Request, Status, transport::Channel};
@@ -392,6 +395,63 @@ const OTHERS: &[Row] = &[
     ),
 ];
 
+/// Returns the leader of an election among other users.
+fn leader() -> Option<LeaderKey> {
+    Some(LeaderKey { name: text("x"), key: text("x/none"), rev: 2, lease: FREE })
+}
+
+/// Calls that are made on metastore only. The last one disables authentication.
+const REMAINING: &[Row] = &[
+    ("RangeStream", Needs::User, stream!(KvClient.range_stream(range("a", "c")))),
+    ("RangeStream beyond", Needs::More, stream!(KvClient.range_stream(range("a", "\0")))),
+    ("LeaseRevoke", Needs::User, call!(LeaseClient.lease_revoke(LeaseRevokeRequest { id: OWN }))),
+    ("Downgrade", Needs::More, call!(MaintenanceClient.downgrade(DowngradeRequest::default()))),
+    ("Lock", Needs::User, call!(LockClient.lock(LockRequest { name: text("a"), lease: FREE }))),
+    (
+        "Leader campaigns",
+        Needs::More,
+        call!(ElectionClient.campaign(CampaignRequest { name: text("y"), ..Default::default() })),
+    ),
+    (
+        "Leader is observed",
+        Needs::More,
+        stream!(ElectionClient.observe(LeaderRequest { name: text("y") })),
+    ),
+    (
+        "Leader proclaims",
+        Needs::More,
+        call!(ElectionClient.proclaim(ProclaimRequest { leader: leader(), value: text("v") })),
+    ),
+    (
+        "Leader resigns",
+        Needs::More,
+        call!(ElectionClient.resign(ResignRequest { leader: leader() })),
+    ),
+    ("AuthStatus", Needs::Nothing, call!(AuthClient.auth_status(AuthStatusRequest {}))),
+    (
+        "UserChangePassword",
+        Needs::More,
+        call!(AuthClient.user_change_password(AuthUserChangePasswordRequest::default())),
+    ),
+    (
+        "UserRevokeRole",
+        Needs::More,
+        call!(AuthClient.user_revoke_role(AuthUserRevokeRoleRequest::default())),
+    ),
+    (
+        "RoleGrantPermission",
+        Needs::More,
+        call!(AuthClient.role_grant_permission(AuthRoleGrantPermissionRequest::default())),
+    ),
+    (
+        "RoleRevokePermission",
+        Needs::More,
+        call!(AuthClient.role_revoke_permission(AuthRoleRevokePermissionRequest::default())),
+    ),
+    ("AuthEnable", Needs::More, call!(AuthClient.auth_enable(AuthEnableRequest {}))),
+    ("AuthDisable", Needs::More, call!(AuthClient.auth_disable(AuthDisableRequest {}))),
+];
+
 /// Returns the permission error in the result of a call, if it is one.
 fn denial(result: &Result<(), Status>) -> Option<(Code, &str)> {
     let status = result.as_ref().err()?;
@@ -414,9 +474,18 @@ fn check(row: &str, who: &str, result: &Result<(), Status>, expected: Option<(Co
 
 /// Makes every call with each kind of credentials.
 pub async fn check_all(channel: &Channel) {
+    check_rows(channel, &[KV, OTHERS].concat()).await;
+}
+
+/// Makes the calls that are not compared with etcd.
+pub async fn check_remaining(channel: &Channel) {
+    check_rows(channel, REMAINING).await;
+}
+
+async fn check_rows(channel: &Channel, rows: &[Row]) {
     let user = log_in(channel, USER).await.expect("a login");
     let root = log_in(channel, ROOT).await.expect("a login");
-    for (row, needs, call) in KV.iter().chain(OTHERS) {
+    for (row, needs, call) in rows {
         let by = async |token: Option<&str>| call(Caller::new(channel, token)).await;
         let nobody = (Code::InvalidArgument, "etcdserver: user name is empty");
         let expected = (*needs != Needs::Nothing).then_some(nobody);
