@@ -69,6 +69,14 @@ pub struct TlsArgs {
     #[arg(long, env = "METASTORE_PEER_KEY_FILE", hide_env = true, value_name = "FILE")]
     pub peer_key_file: Option<PathBuf>,
 
+    /// Certificate of this member's own connections to others, in place of --peer-cert-file (PEM).
+    #[arg(long, env = "METASTORE_PEER_CLIENT_CERT_FILE", hide_env = true, value_name = "FILE")]
+    pub peer_client_cert_file: Option<PathBuf>,
+
+    /// Private key for --peer-client-cert-file (PEM).
+    #[arg(long, env = "METASTORE_PEER_CLIENT_KEY_FILE", hide_env = true, value_name = "FILE")]
+    pub peer_client_key_file: Option<PathBuf>,
+
     /// Authorities that sign the certificates of the members (PEM). With them, every peer must show
     /// a valid certificate.
     #[arg(long, env = "METASTORE_PEER_TRUSTED_CA_FILE", hide_env = true, value_name = "FILE")]
@@ -121,12 +129,12 @@ pub struct TlsArgs {
 
     /// Oldest accepted version of TLS.
     #[arg(long, env = "METASTORE_TLS_MIN_VERSION", hide_env = true, value_name = "VERSION")]
-    #[arg(default_value = "TLS1.2", value_parser = version())]
+    #[arg(default_value = "TLS1.2", value_parser = version(), ignore_case = true)]
     pub tls_min_version: TlsVersion,
 
     /// Newest accepted version of TLS.
     #[arg(long, env = "METASTORE_TLS_MAX_VERSION", hide_env = true, value_name = "VERSION")]
-    #[arg(default_value = "TLS1.3", value_parser = version())]
+    #[arg(default_value = "TLS1.3", value_parser = version(), ignore_case = true)]
     pub tls_max_version: TlsVersion,
 
     /// Cipher suites of TLS 1.2, separated by commas, by the names of Go [default: all].
@@ -141,7 +149,7 @@ pub struct TlsArgs {
 }
 
 fn version() -> impl TypedValueParser<Value = TlsVersion> {
-    PossibleValuesParser::new(["TLS1.2", "TLS1.3"]).map(|name| match name.as_str() {
+    PossibleValuesParser::new(["TLS1.2", "TLS1.3"]).map(|name| match name.to_uppercase().as_str() {
         "TLS1.3" => TlsVersion::Tls13,
         _ => TlsVersion::Tls12,
     })
@@ -157,6 +165,8 @@ impl TlsArgs {
             side: Side::Client,
             cert_file: self.cert_file,
             key_file: self.key_file,
+            client_cert_file: None,
+            client_key_file: None,
             trusted_ca_file: self.trusted_ca_file,
             client_cert_auth: self.client_cert_auth,
             crl_file: self.client_crl_file,
@@ -170,6 +180,8 @@ impl TlsArgs {
             side: Side::Peer,
             cert_file: self.peer_cert_file,
             key_file: self.peer_key_file,
+            client_cert_file: self.peer_client_cert_file,
+            client_key_file: self.peer_client_key_file,
             trusted_ca_file: self.peer_trusted_ca_file,
             client_cert_auth: self.peer_client_cert_auth,
             crl_file: self.peer_crl_file,
@@ -183,6 +195,8 @@ impl TlsArgs {
             for (setting, path) in [
                 ("cert-file", &port.cert_file),
                 ("key-file", &port.key_file),
+                ("client-cert-file", &port.client_cert_file),
+                ("client-key-file", &port.client_key_file),
                 ("trusted-ca-file", &port.trusted_ca_file),
                 ("crl-file", &port.crl_file),
             ] {

@@ -83,6 +83,10 @@ pub struct TlsPort {
     pub cert_file: Option<PathBuf>,
     /// File with the private key.
     pub key_file: Option<PathBuf>,
+    /// File with the certificate for connections to other members, if it is not `cert_file`.
+    pub client_cert_file: Option<PathBuf>,
+    /// File with the private key for `client_cert_file`.
+    pub client_key_file: Option<PathBuf>,
     /// File with the authorities that sign the certificates of the other side.
     pub trusted_ca_file: Option<PathBuf>,
     /// Whether the other side must show a certificate even if no authorities are given. For
@@ -165,6 +169,12 @@ impl TlsPort {
         match (&self.cert_file, &self.key_file) {
             (Some(_), None) => return alone(&cert, &key),
             (None, Some(_)) => return alone(&key, &cert),
+            _ => {}
+        }
+        let (client_cert, client_key) = (option("client-cert-file"), option("client-key-file"));
+        match (&self.client_cert_file, &self.client_key_file) {
+            (Some(_), None) => return alone(&client_cert, &client_key),
+            (None, Some(_)) => return alone(&client_key, &client_cert),
             _ => {}
         }
         let names = !self.allowed_hostnames.is_empty();
@@ -275,7 +285,11 @@ impl Tls {
                 port.side.name()
             )
         });
-        left_out.into_iter().chain(mixed).collect()
+        let open = (self.peer.trusted_ca_file.is_some() && !self.peer.is_on()).then(|| {
+            "--peer-trusted-ca-file does not protect the peer port without --peer-cert-file"
+                .to_owned()
+        });
+        left_out.into_iter().chain(mixed).chain(open).collect()
     }
 }
 
@@ -364,6 +378,7 @@ mod tests {
         }
         let peer = TlsPort { trusted_ca_file: Some("ca".into()), ..Tls::default().peer };
         assert_eq!(peer.check(), Ok(()), "they verify the members that this one connects to");
+        assert!(Tls { peer, ..Tls::default() }.warnings().concat().contains("does not protect"));
     }
 
     #[test]

@@ -60,8 +60,6 @@ const fn refused(flag: Flag, remedy: &'static str) -> Flag {
 }
 
 const NO_DISCOVERY: &str = "name all members in --initial-cluster instead";
-const ONE_PAIR: &str = "leave it out: --peer-cert-file and --peer-key-file are used for both \
-                        directions";
 
 /// All flags of etcd 3.7, in the order of its help.
 pub(super) const FLAGS: &[Flag] = &[
@@ -156,8 +154,8 @@ pub(super) const FLAGS: &[Flag] = &[
     text("peer-key-file", ""),
     text("peer-trusted-ca-file", ""),
     switch("peer-client-cert-auth"),
-    refused(text("peer-client-cert-file", ""), ONE_PAIR),
-    refused(text("peer-client-key-file", ""), ONE_PAIR),
+    text("peer-client-cert-file", ""),
+    text("peer-client-key-file", ""),
     text("peer-crl-file", ""),
     text("peer-cert-allowed-cn", ""),
     text("peer-cert-allowed-hostname", ""),

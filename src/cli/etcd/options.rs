@@ -18,9 +18,11 @@ const DEFAULT_QUOTA: u64 = 2 << 30;
 const MAX_ELECTION_MS: u64 = 50_000;
 
 /// Flags with the same name and meaning here, for both ports.
-const SAME: [&str; 14] = [
+const SAME: [&str; 16] = [
     "peer-cert-file",
     "peer-key-file",
+    "peer-client-cert-file",
+    "peer-client-key-file",
     "peer-trusted-ca-file",
     "peer-crl-file",
     "peer-cert-allowed-cn",

@@ -2,7 +2,10 @@
 
 use std::{io, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
-use rustls::{ServerConfig, pki_types::CertificateDer};
+use rustls::{
+    ServerConfig,
+    pki_types::{CertificateDer, UnixTime},
+};
 use slog::{Logger, debug, info, warn};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -18,7 +21,7 @@ use super::{
     revoked::Revoked,
     settings::{self, KeyPair},
     socket::Socket,
-    subject::Subject,
+    subject::{Subject, Usage},
 };
 use crate::{
     config::{Config, Side, TlsPort},
@@ -66,6 +69,8 @@ struct Tls {
     /// Whether the common name of a certificate is a user.
     names_users: bool,
     checks_addresses: bool,
+    /// Whether the certificates of clients are refused: see [`check_member`].
+    refuses_clients: bool,
 }
 
 /// Accepted connection.
@@ -144,6 +149,7 @@ impl Acceptor {
             revoked,
             names_users: port.side == Side::Client && port.client_cert_auth,
             checks_addresses: port.side == Side::Peer && !port.skip_address_check,
+            refuses_clients: port.side == Side::Peer && port.allowed_common_names.is_empty(),
         });
         if tls.is_some() {
             // As in etcd, whose users search the log for it.
@@ -303,6 +309,11 @@ impl Tls {
         subject: Result<Subject, String>,
         from: SocketAddr,
     ) -> Result<(), String> {
+        if self.refuses_clients
+            && let Some(leaf) = certificates.first()
+        {
+            check_member(leaf, subject.as_ref()?)?;
+        }
         if self.checks_addresses {
             address::check(&subject?, from.ip().to_canonical()).await?;
         } else if self.names_users {
@@ -310,6 +321,20 @@ impl Tls {
         }
         self.revoked.as_ref().map_or(Ok(()), |revoked| revoked.check(certificates))
     }
+}
+
+/// Refuses the certificate of a client: one that names no host and is not valid for a server. One
+/// authority often signs for both ports, and a peer may act as any user. etcd accepts these.
+fn check_member(certificate: &CertificateDer<'_>, subject: &Subject) -> Result<(), String> {
+    let names_host = !subject.addresses.is_empty() || !subject.dns_names.is_empty();
+    if names_host || Subject::check(certificate, Usage::Server, UnixTime::now()).is_ok() {
+        return Ok(());
+    }
+    Err(format!(
+        "the certificate {:?} is for a client, not for a member: it names no host; to admit it, \
+         list the names of all members in --peer-cert-allowed-cn",
+        subject.common_name
+    ))
 }
 
 /// Returns the answer to a plain request.

@@ -11,6 +11,11 @@ use rustls::{
 
 use super::watched::Watched;
 
+/// Returns a text without the byte order mark that some editors write.
+pub(super) fn without_bom(content: &[u8]) -> &[u8] {
+    content.strip_prefix("\u{feff}".as_bytes()).unwrap_or(content)
+}
+
 /// Returns the certificates in a file.
 ///
 /// # Errors
@@ -20,12 +25,12 @@ pub(super) fn certificates(
     content: &[u8],
 ) -> Result<Vec<CertificateDer<'static>>, String> {
     let file = path.display();
-    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(content).collect();
+    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(without_bom(content)).collect();
     let found = found.map_err(|error| format!("{file} is damaged: {error}"))?;
     if !found.is_empty() {
         return Ok(found);
     }
-    Err(if PrivateKeyDer::from_pem_slice(content).is_ok() {
+    Err(if PrivateKeyDer::from_pem_slice(without_bom(content)).is_ok() {
         format!("{file} contains a private key, not a certificate")
     } else {
         format!("{file} contains no certificate in PEM form")
@@ -34,12 +39,12 @@ pub(super) fn certificates(
 
 /// Returns the first private key in a file.
 fn private_key(path: &Path, content: &[u8]) -> Result<PrivateKeyDer<'static>, String> {
-    PrivateKeyDer::from_pem_slice(content).map_err(|_| {
+    PrivateKeyDer::from_pem_slice(without_bom(content)).map_err(|_| {
         let file = path.display();
         let text = String::from_utf8_lossy(content);
         if text.contains("ENCRYPTED") {
             format!("the private key in {file} is encrypted, which is not supported")
-        } else if CertificateDer::from_pem_slice(content).is_ok() {
+        } else if CertificateDer::from_pem_slice(without_bom(content)).is_ok() {
             format!("{file} contains a certificate, not a private key")
         } else {
             format!("{file} contains no private key in PEM form")

@@ -8,7 +8,7 @@ use std::{collections::HashSet, path::Path};
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, pem::PemObject as _};
 use x509_parser::{prelude::FromDer as _, revocation_list::CertificateRevocationList};
 
-use super::{subject::serial, watched::Watched};
+use super::{pem::without_bom, subject::serial, watched::Watched};
 
 /// Serial numbers of revoked certificates, in hexadecimal. Read again when the file has changed.
 #[derive(Debug)]
@@ -44,7 +44,7 @@ impl Revoked {
 /// Returns the serial numbers in a list, or in all lists of a PEM file.
 fn serials(content: &[u8]) -> Option<HashSet<String>> {
     let from_pem: Result<Vec<_>, _> =
-        CertificateRevocationListDer::pem_slice_iter(content).collect();
+        CertificateRevocationListDer::pem_slice_iter(without_bom(content)).collect();
     let lists = from_pem.ok().filter(|lists| !lists.is_empty());
     let lists = lists.unwrap_or_else(|| vec![CertificateRevocationListDer::from(content)]);
     let mut serials = HashSet::new();

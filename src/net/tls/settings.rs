@@ -43,7 +43,7 @@ pub(super) fn server_config(
     let Some((cert_file, key_file)) = files(config, port, logger)? else { return Ok(None) };
     let provider = Arc::new(provider(&config.tls));
     let pair = Arc::new(pem::key_pair(&cert_file, &key_file, &provider));
-    check(port, &pair)?;
+    check(port, "", &pair)?;
     let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
         .with_protocol_versions(&versions(&config.tls))
         .map_err(|error| unsuitable(&error))?;
@@ -88,11 +88,15 @@ fn client_verifier(port: &TlsPort, provider: Arc<CryptoProvider>) -> Result<Clie
 pub fn client_config(config: &Config, logger: &Logger) -> Result<ClientConfig, Fatal> {
     let port = &config.tls.peer;
     let provider = provider(&config.tls);
-    let pair = match (&port.cert_file, &port.key_file) {
+    let (prefix, files) = match port.client_cert_file {
+        Some(_) => ("client-", (&port.client_cert_file, &port.client_key_file)),
+        None => ("", (&port.cert_file, &port.key_file)),
+    };
+    let pair = match files {
         (Some(cert), Some(key)) => Some(Arc::new(pem::key_pair(cert, key, &provider))),
         _ => None,
     };
-    pair.as_ref().map_or(Ok(()), |pair| check(port, pair))?;
+    pair.as_ref().map_or(Ok(()), |pair| check(port, prefix, pair))?;
     let verifier = ServerVerifier {
         authorities: authorities(port)?.map_or_else(OnceLock::new, OnceLock::from),
         allowed: allowed(port)?,
@@ -154,9 +158,9 @@ fn files(
     }
 }
 
-/// Refuses a start with files that cannot be used.
-fn check(port: &TlsPort, pair: &KeyPair) -> Result<(), Fatal> {
-    let (cert, key) = (port.side.option("cert-file"), port.side.option("key-file"));
+/// Refuses a start with files that cannot be used. The names of their options have `prefix`.
+fn check(port: &TlsPort, prefix: &str, pair: &KeyPair) -> Result<(), Fatal> {
+    let [cert, key] = ["cert", "key"].map(|kind| port.side.option(&format!("{prefix}{kind}-file")));
     pair.current().map(|_| ()).map_err(|why| Fatal::new(why, format!("correct {cert} and {key}")))
 }
 
