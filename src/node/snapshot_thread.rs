@@ -96,7 +96,7 @@ impl SnapshotThread {
         let state = self.databases.read().state.clone();
         state.checkpoint(&snapshot.dir)?;
         let image = Image::open(&snapshot.dir)?;
-        let (position, members) = machine::leadership(&image)?;
+        let (position, members) = machine::standing(&image)?;
         snapshot.format = machine::stored_format(&image)?.unwrap_or_default();
         drop(image);
         slog::info!(
