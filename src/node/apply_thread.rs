@@ -191,7 +191,8 @@ impl ApplyThread {
             self.alarms.send_replace(Arc::clone(alarms));
         }
         // Before any answer that follows from the batch.
-        self.parts.tokens.apply(std::mem::take(&mut batch.tokens));
+        let auth_revision = self.machine.view().auth().stamp();
+        self.parts.tokens.apply(std::mem::take(&mut batch.tokens), auth_revision);
         self.report_relocation();
         self.leases.applied(batch.position.index, &batch.changes.leases);
         // Before anyone learns that the batch is applied.
@@ -253,13 +254,13 @@ impl ApplyThread {
                 members.cluster_id
             )));
         }
+        // The replaced entries may have deleted users.
+        self.parts.tokens.clear();
         {
             let mut databases = self.databases.write();
             databases.state = engine;
             databases.view = machine.view();
         }
-        // The replaced entries may have deleted users.
-        self.parts.tokens.clear();
         self.leases.restored();
         self.watch_feed.jumped(machine.revision(), machine.view().compacted()?);
         // Requests may still be reading from the old database.

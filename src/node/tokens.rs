@@ -38,6 +38,9 @@ struct TokenTable {
 struct Table {
     tokens: HashMap<TokenHash, Token>,
     purge_at: usize,
+    /// Auth revision of the last batch that the table has seen. The state machine publishes a new one
+    /// earlier, and a token that is about to be revoked must not act with that.
+    auth_revision: u64,
 }
 
 #[derive(Debug)]
@@ -50,17 +53,20 @@ struct Token {
 impl Tokens {
     /// Creates an empty table. A token expires when it was not used for `ttl`.
     pub fn new(ttl: Duration) -> Self {
-        let table = Mutex::new(Table { tokens: HashMap::new(), purge_at: MIN_PURGE });
+        let table =
+            Mutex::new(Table { tokens: HashMap::new(), purge_at: MIN_PURGE, auth_revision: 0 });
         Self(Arc::new(TokenTable { ttl, table }))
     }
 
-    /// Applies the consequences of log entries.
-    pub(super) fn apply(&self, changes: Vec<TokenChange>) {
-        if changes.is_empty() {
+    /// Applies the consequences of log entries. `auth_revision` is the one after them, or 0 while
+    /// authentication is disabled.
+    pub(super) fn apply(&self, changes: Vec<TokenChange>, auth_revision: u64) {
+        if changes.is_empty() && auth_revision == 0 {
             return;
         }
         let now = Instant::now();
         let mut table = self.0.table.lock();
+        table.auth_revision = auth_revision;
         for change in changes {
             match change {
                 TokenChange::Granted { user, hash, index } => {
@@ -86,8 +92,9 @@ impl Tokens {
         self.0.table.lock().tokens.clear();
     }
 
-    /// Returns the user of a token, and extends the token's life. `index` is its public part.
-    pub fn user_of(&self, hash: &TokenHash, index: u64) -> Option<Arc<str>> {
+    /// Returns the user of a token and the auth revision at which it is valid, and extends the
+    /// token's life. `index` is its public part.
+    pub fn user_of(&self, hash: &TokenHash, index: u64) -> Option<(Arc<str>, u64)> {
         let now = Instant::now();
         let mut table = self.0.table.lock();
         let token = table.tokens.get_mut(hash).filter(|token| token.index == index)?;
@@ -96,7 +103,7 @@ impl Tokens {
             return None;
         }
         token.expires = now + self.0.ttl;
-        Some(Arc::clone(&token.user))
+        Some((Arc::clone(&token.user), table.auth_revision))
     }
 }
 
@@ -111,14 +118,23 @@ mod tests {
     #[test]
     fn a_token_is_valid_until_its_user_changes() {
         let tokens = Tokens::new(Duration::from_secs(300));
-        let user = |byte| tokens.user_of(&[byte; 32], 7).map(|user| user.to_string());
-        tokens.apply(vec![granted("ann", 1), granted("ann", 2), granted("bob", 3)]);
+        let user = |byte| tokens.user_of(&[byte; 32], 7).map(|(user, _)| user.to_string());
+        tokens.apply(vec![granted("ann", 1), granted("ann", 2), granted("bob", 3)], 5);
         assert_eq!((user(1), user(3)), (Some("ann".to_owned()), Some("bob".to_owned())));
         assert_eq!(tokens.user_of(&[1; 32], 8), None, "the index is another one");
-        tokens.apply(vec![TokenChange::Revoked("ann".to_owned())]);
+        tokens.apply(vec![TokenChange::Revoked("ann".to_owned())], 5);
         assert_eq!((user(1), user(2), user(3)), (None, None, Some("bob".to_owned())));
-        tokens.apply(vec![TokenChange::AllRevoked]);
+        tokens.apply(vec![TokenChange::AllRevoked], 5);
         assert_eq!(user(3), None);
+    }
+
+    #[test]
+    fn a_token_acts_with_the_auth_revision_of_the_last_batch() {
+        let tokens = Tokens::new(Duration::from_secs(300));
+        tokens.apply(vec![granted("ann", 1)], 5);
+        assert_eq!(tokens.user_of(&[1; 32], 7), Some(("ann".into(), 5)));
+        tokens.apply(Vec::new(), 6);
+        assert_eq!(tokens.user_of(&[1; 32], 7), Some(("ann".into(), 6)));
     }
 
     #[test]
@@ -129,7 +145,7 @@ mod tests {
                 let mut hash = vec![byte; 32];
                 hash[0] = user;
                 let user = user.to_string();
-                tokens.apply(vec![TokenChange::Granted { user, hash: hash.into(), index: 7 }]);
+                tokens.apply(vec![TokenChange::Granted { user, hash: hash.into(), index: 7 }], 5);
             }
         }
         assert!(tokens.0.table.lock().tokens.len() <= MIN_PURGE);

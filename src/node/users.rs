@@ -23,8 +23,9 @@ impl Handle {
         }
     }
 
-    /// Returns the user of a token, or `None` if the token is not valid. `index` is its public part:
-    /// the log entry that granted it. If this member has not applied that entry yet, waits for it.
+    /// Returns the user of a token with its auth revision, or `None` if the token is not valid.
+    /// `index` is its public part: the log entry that granted it. If this member has not applied
+    /// that entry yet, waits for it.
     ///
     /// # Errors
     /// When this member cannot find out in time.
@@ -32,7 +33,7 @@ impl Handle {
         &self,
         hash: &TokenHash,
         index: u64,
-    ) -> Result<Option<Arc<str>>, Rejected> {
+    ) -> Result<Option<(Arc<str>, u64)>, Rejected> {
         let deadline = self.deadline();
         let running = self.running(deadline).await?;
         if let Some(user) = running.tokens.user_of(hash, index) {

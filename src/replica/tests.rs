@@ -14,11 +14,12 @@ use super::{Effect, Event, Options, Replica, Restored};
 use crate::{
     machine::{self, StateMachine, command},
     proto::{
-        AddMember, Command, Founder, FoundingRecord, Identity, LogPosition, RemoveMember,
-        RequestId, command::Op,
+        AddMember, ChangeAuth, Command, Founder, FoundingRecord, Identity, LogPosition,
+        RemoveMember, RequestId, Unit, change_auth::Change, command::Op,
     },
     raftlog::{self, LogWriter, Persist, RaftLog, Recovered},
     storage::memory::MemoryEngine,
+    version::AUTH,
 };
 
 /// A replica whose disk and state machine advance only on request.
@@ -387,4 +388,20 @@ fn a_snapshot_that_contradicts_a_committed_entry_is_dropped() {
     rig.step(snapshot);
     assert!(rig.take_persists().iter().all(|persist| persist.install.is_none()));
     assert_eq!((rig.role(), rig.replica.status().role.term), (StateRole::Follower, 1));
+}
+
+#[test]
+fn authentication_is_not_enabled_until_every_member_knows_users() {
+    let mut rig = Rig::found(1);
+    rig.handle(Event::Tick);
+    rig.settle();
+    rig.propose(add(2));
+    rig.settle();
+    for (newest, is_proposed) in [(AUTH - 1, false), (AUTH, true)] {
+        rig.handle(Event::Speaks { member: 2, newest });
+        let before = rig.machine.position();
+        rig.propose(Op::ChangeAuth(ChangeAuth { change: Some(Change::Enable(Unit {})) }));
+        rig.settle();
+        assert_eq!(rig.machine.position() != before, is_proposed, "protocol {newest}");
+    }
 }

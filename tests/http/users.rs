@@ -88,7 +88,10 @@ const ANN: &str = r#"{"name":"ann","password":"unguessable"}"#;
 
 /// Adds a user without permissions. Returns a token.
 async fn add_ann(port: Port) -> String {
-    port.send("POST", "/v3/auth/user/add", &[LOGIN], ANN.as_bytes()).await.is(200);
+    let root = log_in(port, ROOT).await;
+    port.send("POST", "/v3/auth/user/add", &[("Authorization", &root)], ANN.as_bytes())
+        .await
+        .is(200);
     log_in(port, ANN).await
 }
 
@@ -230,7 +233,10 @@ async fn passwords_and_tokens_reach_neither_the_log_nor_the_disk() {
     let port = server.port();
     enable_users(port).await;
     let token = add_ann(port).await;
-    port.send("POST", "/v3/auth/user/changepw", &[LOGIN], ANN.as_bytes()).await.is(200);
+    let root = log_in(port, ROOT).await;
+    port.send("POST", "/v3/auth/user/changepw", &[("Authorization", &root)], ANN.as_bytes())
+        .await
+        .is(200);
     let refusal = port.send("GET", "/a", &[("Authorization", &token)], b"").await.is(401).json();
     server.node.wait_log("request denied").await;
     // An orderly stop would compress the data.

@@ -17,6 +17,9 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of users whose last log line is remembered. Clients can invent names.
 const MAX_USERS: usize = 1_024;
 
+/// Maximum length of a name in the log.
+const MAX_NAME_CHARS: usize = 128;
+
 /// Log and metric of denied requests. Clones share their state.
 #[derive(Debug, Clone)]
 pub(in crate::api) struct Denials {
@@ -52,6 +55,8 @@ impl Denials {
         self.metrics.auth_denied.inc();
         if let Some(left_out) = self.is_due(user.unwrap_or_default(), Instant::now()) {
             let user = user.or(claimed).unwrap_or_default();
+            // The client chooses the name, and must not be able to write log lines with it.
+            let user: String = user.escape_debug().take(MAX_NAME_CHARS).collect();
             let from = from.map(|Origin(address)| address.to_string()).unwrap_or_default();
             warn!(self.logger, "request denied";
                 "user" => user, "request" => request, "from" => from, "why" => why,

@@ -226,6 +226,10 @@ fn unfit(path: &Path, kind: &str) -> Fatal {
 
 fn signer(kind: KeyKind, path: &Path, pem: &[u8]) -> Result<Signer, Fatal> {
     if let KeyKind::Hmac(algorithm) = kind {
+        if pem.trim_ascii().is_empty() {
+            let what = format!("{} in --auth-token is empty", path.display());
+            return Err(Fatal::new(what, "write a secret of at least 32 random bytes into it"));
+        }
         // As in etcd, all bytes of the file are the secret.
         return Ok(Signer::Hmac(hmac::Key::new(algorithm, pem)));
     }
@@ -251,8 +255,10 @@ fn signer(kind: KeyKind, path: &Path, pem: &[u8]) -> Result<Signer, Fatal> {
 
 fn verifier(kind: KeyKind, path: &Path) -> Result<Verifier, Fatal> {
     let pem = read(path)?;
-    if let KeyKind::Hmac(algorithm) = kind {
-        return Ok(Verifier::Hmac(hmac::Key::new(algorithm, &pem)));
+    if let KeyKind::Hmac(_) = kind {
+        // Everybody could sign tokens with a secret that is public.
+        let what = "the sign-method in --auth-token has no public key";
+        return Err(Fatal::new(what, "name the file with the secret as priv-key"));
     }
     let key = SubjectPublicKeyInfoDer::from_pem_slice(&pem).map_err(|_| unfit(path, "public"))?;
     Ok(Verifier::Public(unparsed(kind, key.to_vec())))

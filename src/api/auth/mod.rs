@@ -15,6 +15,7 @@ mod passwords;
 use std::{sync::Arc, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
 
 use crate::{
@@ -77,6 +78,13 @@ impl Requester {
         range_end: &[u8],
     ) -> Result<ReadGrant, Refused> {
         self.reading(auth, |auth, caller| auth.check(caller, Right::Read, key, range_end))
+    }
+
+    /// Checks that the user may read keys that were just found. A check before the read would miss
+    /// keys that are attached to a lease in between.
+    pub(super) fn may_see(&self, auth: &SharedAuth, keys: &[Bytes]) -> Result<(), Refused> {
+        let (auth, caller) = (auth.get(), self.caller());
+        keys.iter().try_for_each(|key| auth.check(caller.as_ref(), Right::Read, key, b""))
     }
 
     /// Checks that the user may execute a transaction that only reads.
@@ -202,7 +210,7 @@ impl Identities {
             Credentials::None => Ok(Requester::default()),
             Credentials::Certificate(name) => Ok(of(Arc::clone(name))),
             Credentials::Token(token) => match &*self.tokens {
-                Tokens::Simple => Ok(of(self.user_of(token).await?)),
+                Tokens::Simple => self.user_of(token).await,
                 Tokens::Jwt(jwt) => {
                     let claims = jwt.verify(token).ok_or(Unidentified::InvalidToken)?;
                     Ok(Requester { user: Some(claims.username.into()), revision: claims.revision })
@@ -222,12 +230,13 @@ impl Identities {
 
     /// Returns the user of a simple token: secret letters, a dot, and the index of the log entry
     /// that granted it.
-    async fn user_of(&self, token: &str) -> Result<Arc<str>, Unidentified> {
+    async fn user_of(&self, token: &str) -> Result<Requester, Unidentified> {
         let (secret, index) = token.rsplit_once('.').ok_or(Unidentified::InvalidToken)?;
         let is_decimal = !index.is_empty() && index.bytes().all(|byte| byte.is_ascii_digit());
         let index = index.parse().ok().filter(|_| is_decimal).ok_or(Unidentified::InvalidToken)?;
         let user = self.handle.token_user(&hash(secret), index).await?;
-        user.ok_or(Unidentified::InvalidToken)
+        let (user, revision) = user.ok_or(Unidentified::InvalidToken)?;
+        Ok(Requester { user: Some(user), revision })
     }
 
     /// Checks a password and returns a new token. The password is checked against the state after

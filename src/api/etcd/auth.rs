@@ -7,8 +7,9 @@ use tonic::{Request, Response, Status};
 
 use super::{Etcd, status::Error};
 use crate::{
-    api::auth::{HashFailure, Unidentified},
+    api::auth::{Credentials, HashFailure, Requester, Unidentified},
     machine::Auth as Users,
+    net::identity::Origin,
     proto::{
         ChangeAuth, Refused, Unit,
         change_auth::Change,
@@ -31,6 +32,63 @@ use crate::{
 
 /// Path of the call that logs a user in.
 const LOGIN: &str = "/etcdserverpb.Auth/Authenticate";
+
+/// Errors that count as denials. They are compared by text, because locks and elections change the
+/// code.
+const DENIALS: [Error; 3] = [Error::PermissionDenied, Error::InvalidAuthToken, Error::UserEmpty];
+
+// Admission looks at the users that this member knows at that moment. A member that is starting,
+// joining or behind may know of none, so calls are checked again when they take effect.
+impl Etcd {
+    /// Checks against this member's own state that the call has a user.
+    pub(super) fn check_user(&self) -> Result<(), Status> {
+        let checked = self.examine()?.auth().get().check_caller(self.requester.caller().as_ref());
+        checked.map_err(|refused| self.refused(refused))
+    }
+
+    /// Checks against this member's own state that the user is an administrator.
+    pub(super) fn check_admin(&self) -> Result<(), Status> {
+        let checked = self.examine()?.auth().get().check_admin(self.requester.caller().as_ref());
+        checked.map_err(|refused| self.refused(refused))
+    }
+
+    /// Checks that the user is an administrator after everything that was acknowledged so far.
+    /// Commands that members also issue themselves need this: they are applied without a user.
+    pub(super) async fn confirm_admin(&self) -> Result<(), Status> {
+        self.catch_up().await?;
+        self.check_admin()
+    }
+
+    /// Identifies the user of a stream, and runs `check` for one of its messages. Logs a denial.
+    pub(super) async fn check_message(
+        &self,
+        path: &str,
+        credentials: &Credentials,
+        origin: Option<Origin>,
+        check: impl FnOnce(&Self) -> Result<(), Status>,
+    ) -> Result<(), Status> {
+        let (checked, requester) = match self.identify(credentials).await {
+            Ok(requester) => (check(&self.acting_for(requester.clone())), requester),
+            Err(status) => (Err(status), Requester::default()),
+        };
+        checked.inspect_err(|status| self.note_denial(path, &requester, origin, status))
+    }
+
+    /// Logs and counts an error that concerns the user or the permissions.
+    pub(super) fn note_denial(
+        &self,
+        path: &str,
+        requester: &Requester,
+        origin: Option<Origin>,
+        status: &Status,
+    ) {
+        let is_stranger = status.message() == Error::UserNotFound.text()
+            && requester.name().is_some_and(|name| self.handle().auth().user(name).is_none());
+        if is_stranger || DENIALS.iter().any(|denial| denial.text() == status.message()) {
+            self.shared.denials.note(requester.name(), None, path, origin, status.message());
+        }
+    }
+}
 
 impl Etcd {
     /// Executes a change for the user of this call.

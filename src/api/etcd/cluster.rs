@@ -38,6 +38,7 @@ impl Etcd {
     /// Submits a membership change. Returns `conflict` as the error if the change conflicts with
     /// the current members.
     async fn change_member(&self, op: Op, conflict: Error) -> Result<proto::Member, Status> {
+        self.confirm_admin().await?;
         match self.handle().submit(op).await {
             Err(crate::error::Rejected::Conflict(_)) => Err(conflict.into()),
             Err(rejected) => Err(self.rejected(rejected)),
@@ -63,6 +64,7 @@ impl Cluster for Etcd {
         &self,
         request: Request<MemberAddRequest>,
     ) -> Result<Response<MemberAddResponse>, Status> {
+        let etcd = self.for_request(&request);
         let request = request.into_inner();
         let peer_url = only_url(&request.peer_ur_ls)?;
         for _ in 0..MAX_ATTEMPTS {
@@ -81,7 +83,7 @@ impl Cluster for Etcd {
                 peer_url: peer_url.clone(),
                 promote_when_caught_up: !request.is_learner,
             });
-            match self.change_member(op, Error::MemberExists).await {
+            match etcd.change_member(op, Error::MemberExists).await {
                 Ok(added) => {
                     return Ok(Response::new(MemberAddResponse {
                         header: self.cluster_header(),
@@ -101,8 +103,9 @@ impl Cluster for Etcd {
         &self,
         request: Request<MemberRemoveRequest>,
     ) -> Result<Response<MemberRemoveResponse>, Status> {
+        let etcd = self.for_request(&request);
         let op = Op::RemoveMember(RemoveMember { id: request.into_inner().id });
-        self.change_member(op, Error::NotEnoughStarted).await?;
+        etcd.change_member(op, Error::NotEnoughStarted).await?;
         // The removed member may be this one, which cannot serve linearizable reads any more.
         let members = list(&self.handle().members());
         Ok(Response::new(MemberRemoveResponse { header: self.cluster_header(), members }))
@@ -112,10 +115,11 @@ impl Cluster for Etcd {
         &self,
         request: Request<MemberUpdateRequest>,
     ) -> Result<Response<MemberUpdateResponse>, Status> {
+        let etcd = self.for_request(&request);
         let MemberUpdateRequest { id, peer_ur_ls } = request.into_inner();
         let peer_url = only_url(&peer_ur_ls)?;
         let op = Op::SetPeerUrl(SetPeerUrl { id, peer_url });
-        self.change_member(op, Error::PeerUrlExists).await?;
+        etcd.change_member(op, Error::PeerUrlExists).await?;
         let members = self.members_now().await?;
         Ok(Response::new(MemberUpdateResponse { header: self.cluster_header(), members }))
     }
@@ -124,8 +128,10 @@ impl Cluster for Etcd {
         &self,
         request: Request<MemberListRequest>,
     ) -> Result<Response<MemberListResponse>, Status> {
+        let etcd = self.for_request(&request);
         if request.into_inner().linearizable {
             self.catch_up().await?;
+            etcd.check_user()?;
         }
         let members = list(&self.handle().members());
         Ok(Response::new(MemberListResponse { header: self.cluster_header(), members }))
@@ -135,6 +141,7 @@ impl Cluster for Etcd {
         &self,
         request: Request<MemberPromoteRequest>,
     ) -> Result<Response<MemberPromoteResponse>, Status> {
+        let etcd = self.for_request(&request);
         let id = request.into_inner().id;
         self.catch_up().await?;
         match member(&self.handle().members(), id) {
@@ -143,7 +150,7 @@ impl Cluster for Etcd {
             Some(_) => {}
         }
         let op = Op::PromoteMember(PromoteMember { id });
-        self.change_member(op, Error::LearnerNotReady).await?;
+        etcd.change_member(op, Error::LearnerNotReady).await?;
         let members = self.members_now().await?;
         Ok(Response::new(MemberPromoteResponse { header: self.cluster_header(), members }))
     }

@@ -81,7 +81,10 @@ impl Election for Etcd {
         let etcd = self.for_request(&request);
         let prefix = line::prefix(&request.into_inner().name);
         etcd.may_queue(&prefix).map_err(line::of_own_client)?;
-        match self.present_leader(&prefix).await? {
+        let leader = self.present_leader(&prefix).await?;
+        // The read may be newer than the permissions that were checked before it.
+        etcd.may_queue(&prefix).map_err(line::of_own_client)?;
+        match leader {
             (Some(kv), revision) => {
                 let header = Some(self.header(revision));
                 Ok(Response::new(LeaderResponse { header, kv: Some(kv) }))

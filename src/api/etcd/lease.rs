@@ -23,6 +23,7 @@ use crate::proto::{
 use crate::{
     api::auth::Credentials,
     machine::{Right, View},
+    net::identity::Origin,
     storage::rocks::RocksEngine,
 };
 
@@ -75,9 +76,10 @@ impl Lease for Etcd {
         let (etcd, credentials) =
             (self.clone(), request.extensions().get::<Credentials>().cloned());
         let credentials = Arc::new(credentials.unwrap_or(Credentials::None));
+        let origin = request.extensions().get().copied();
         let renew = move |request: Result<LeaseKeepAliveRequest, Status>| {
             let (etcd, credentials) = (etcd.clone(), Arc::clone(&credentials));
-            async move { etcd.renew(request?.id, &credentials).await }
+            async move { etcd.renew(request?.id, &credentials, origin).await }
         };
         let answers = request.into_inner().map(renew).buffered(RENEWALS_AT_ONCE);
         // The stream ends after the first error.
@@ -109,8 +111,11 @@ impl Lease for Etcd {
             answer.granted_ttl = time.granted_ttl_s;
             if keys {
                 let view = self.read().await?;
-                etcd.check_lease(&view, Right::Read, id)?;
-                answer.keys = self.scan(move || view.lease_keys(id)).await?;
+                let read = move || {
+                    let keys = view.lease_keys(id)?;
+                    Ok(etcd.requester.may_see(view.auth(), &keys).map(|()| keys))
+                };
+                answer.keys = self.scan(read).await?.map_err(|refused| self.refused(refused))?;
             }
         }
         answer.header = Some(self.header_now()?);
@@ -123,12 +128,14 @@ impl Lease for Etcd {
     ) -> Result<Response<LeaseLeasesResponse>, Status> {
         let etcd = self.for_request(&request);
         let view = self.read().await?;
-        let read = view.clone();
-        let leases = self.scan(move || read.leases()).await?;
-        // As in etcd, the list is refused as a whole.
-        for lease in &leases {
-            etcd.check_lease(&view, Right::Read, lease.id)?;
-        }
+        let read = move || {
+            let leases = view.leases()?;
+            // As in etcd, the list is refused as a whole.
+            let checked =
+                leases.iter().try_for_each(|it| etcd.check_lease(&view, Right::Read, it.id));
+            Ok(checked.map(|()| leases))
+        };
+        let leases = self.scan(read).await??;
         let leases = leases.iter().map(|lease| LeaseStatus { id: lease.id }).collect();
         self.answer(LeaseLeasesResponse { header: Some(self.header_now()?), leases })
     }
@@ -185,13 +192,15 @@ impl Etcd {
         &self,
         id: i64,
         credentials: &Credentials,
+        origin: Option<Origin>,
     ) -> Result<LeaseKeepAliveResponse, Status> {
         if self.handle().auth_stamp() != 0 {
-            let etcd = self.acting_for(self.identify(credentials).await?);
-            let view = self.view()?;
-            let checked = view.auth().get().check_caller(etcd.requester.caller().as_ref());
-            checked.map_err(|refused| self.refused(refused))?;
-            etcd.check_lease(&view, Right::Write, id)?;
+            let check = |etcd: &Self| {
+                etcd.check_user()?;
+                etcd.check_lease(&etcd.view()?, Right::Write, id)
+            };
+            let path = "/etcdserverpb.Lease/LeaseKeepAlive";
+            self.check_message(path, credentials, origin, check).await?;
         }
         let time = self.handle().keep_lease_alive(id).await;
         let time = time.map_err(|rejected| self.rejected(rejected))?;

@@ -52,6 +52,7 @@ impl Maintenance for Etcd {
         let (alarms, revision) = match action {
             AlarmAction::Get => {
                 self.catch_up().await?;
+                etcd.check_user()?;
                 let view = self.examine()?;
                 let revision = self.sound(view.revision())?;
                 let mut alarms = self.sound(view.alarms())?.alarms;
@@ -62,12 +63,11 @@ impl Maintenance for Etcd {
                 (alarms, revision)
             }
             AlarmAction::Activate | AlarmAction::Deactivate => {
-                let checked = self.handle().auth().check_admin(etcd.requester.caller().as_ref());
-                checked.map_err(|refused| self.refused(refused))?;
+                etcd.confirm_admin().await?;
                 let (member, alarm) = (request.member_id, request.alarm);
                 let active = action == AlarmAction::Activate;
                 let op = Op::SetAlarm(SetAlarm { member, alarm, active });
-                match self.submit(op).await? {
+                match etcd.submit(op).await? {
                     // As in etcd, the response lists the alarms that changed.
                     (Is::Alarms(changed), revision) => (changed.alarms, revision),
                     (other, _) => return Err(super::status::unexpected(&other)),
@@ -113,8 +113,9 @@ impl Maintenance for Etcd {
 
     async fn defragment(
         &self,
-        _request: Request<DefragmentRequest>,
+        request: Request<DefragmentRequest>,
     ) -> Result<Response<DefragmentResponse>, Status> {
+        self.for_request(&request).check_admin()?;
         let Ok(turn) = self.shared.reclaiming.clone().try_acquire_owned() else {
             // A rewrite is already running, and a second one is not needed.
             return Ok(Response::new(DefragmentResponse::default()));
@@ -131,7 +132,8 @@ impl Maintenance for Etcd {
         }
     }
 
-    async fn hash(&self, _request: Request<HashRequest>) -> Result<Response<HashResponse>, Status> {
+    async fn hash(&self, request: Request<HashRequest>) -> Result<Response<HashResponse>, Status> {
+        self.for_request(&request).check_admin()?;
         let view = self.examine()?;
         let hash = self.scan(move || view.hash()).await?;
         let (first, _) = hash.hash.split_first_chunk().unwrap_or((&[0; 4], &[]));
@@ -145,6 +147,7 @@ impl Maintenance for Etcd {
         &self,
         request: Request<HashKvRequest>,
     ) -> Result<Response<HashKvResponse>, Status> {
+        self.for_request(&request).check_admin()?;
         let asked = request.into_inner().revision;
         // Negative revisions are treated like future ones.
         let Ok(revision) = u64::try_from(asked) else { return Err(Error::FutureRevision.into()) };
@@ -163,15 +166,16 @@ impl Maintenance for Etcd {
 
     async fn snapshot(
         &self,
-        _request: Request<SnapshotRequest>,
+        request: Request<SnapshotRequest>,
     ) -> Result<Response<Self::SnapshotStream>, Status> {
-        self.snapshot_chunks().await.map(Response::new)
+        self.for_request(&request).snapshot_chunks().await.map(Response::new)
     }
 
     async fn move_leader(
         &self,
         request: Request<MoveLeaderRequest>,
     ) -> Result<Response<MoveLeaderResponse>, Status> {
+        self.for_request(&request).check_admin()?;
         let target = request.into_inner().target_id;
         let leadership = self.handle().leadership();
         if leadership.leader_id != leadership.member_id {

@@ -116,6 +116,7 @@ impl Etcd {
                 self.view()?
             }
         };
+        self.check_admin()?;
         let is_abandoned = Arc::new(AtomicBool::new(false));
         let waiting = CancelOnDrop(Arc::clone(&is_abandoned));
         let scratch = self.handle().scratch_dir().to_path_buf();
@@ -124,6 +125,8 @@ impl Etcd {
         let (made, turn) = making.await.map_err(|_| Error::Stopped)?;
         drop(waiting);
         let exported = made.map_err(|error| self.export_failed(error))?;
+        // The snapshot may be newer than the users that were checked before it.
+        self.check_admin()?;
         info!(self.shared.logger, "sending a snapshot";
             "revision" => exported.revision, "bytes" => exported.bytes);
         let (sender, chunks) = mpsc::channel(WAITING_CHUNKS);

@@ -90,6 +90,7 @@ pub(super) fn accept(gateway: Gateway, route: &'static Route, mut request: Reque
     let token = protocols.and_then(|list| list.strip_prefix(BEARER)?.trim().strip_prefix(','));
     let authorization =
         token.and_then(|token| HeaderValue::try_from(format!("{BEARER} {}", token.trim())).ok());
+    let header = headers.get(AUTHORIZATION).cloned();
     let upgrade = hyper::upgrade::on(&mut request);
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
@@ -100,6 +101,7 @@ pub(super) fn accept(gateway: Gateway, route: &'static Route, mut request: Reque
     if authorization.is_some() {
         answer.insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(BEARER));
     }
+    let authorization = authorization.or(header);
     let opened = Opened { authorization, origin: request.extensions().get().copied() };
     let conversation = converse(gateway, route, upgrade, opened);
     response.extensions_mut().insert(Takeover::new(conversation));
