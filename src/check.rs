@@ -77,10 +77,7 @@ impl Mark {
 
     /// Returns the number of voters that must have the same hash.
     fn majority(&self) -> usize {
-        if mutant!(CorruptWithoutMajority) {
-            return 1;
-        }
-        self.voters.len() / 2 + 1
+        mutant!(CorruptWithoutMajority, self.voters.len() / 2 + 1, 1)
     }
 
     /// Returns [`Verdict::Undecided`] if there is no verdict for this mark yet.

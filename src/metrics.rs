@@ -4,6 +4,7 @@
 //! already contains are passed as samples at each scrape.
 
 mod plain_text;
+mod status;
 
 use std::{
     fs,
@@ -23,6 +24,8 @@ use prometheus_client::{
     },
     registry::{Metric, Registry, Unit},
 };
+
+pub use status::{NodeStatus, PeerStatus};
 
 pub use plain_text::{PLAIN_TEXT, from_open_metrics};
 
@@ -73,35 +76,6 @@ pub struct MetricSet {
     databases: DatabaseGauges,
     process: ProcessGauges,
     registry: Registry,
-}
-
-/// Status of a node at one moment.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct NodeSample {
-    /// Current term of raft.
-    pub term: u64,
-    /// Index of the last committed entry.
-    pub commit_index: u64,
-    /// Index of the last applied entry.
-    pub applied_index: u64,
-    /// Index of the first entry that is still in the log.
-    pub first_index: u64,
-    /// Index of the last entry in the log.
-    pub last_index: u64,
-    /// Index of the newest snapshot.
-    pub snapshot_index: u64,
-    /// Revision of the store.
-    pub revision: u64,
-    /// Number of requests that wait for their outcome from the log.
-    pub pending_proposals: u64,
-    /// Whether this node is the leader.
-    pub is_leader: bool,
-    /// Whether this node knows a leader.
-    pub has_leader: bool,
-    /// Whether this node is a learner.
-    pub is_learner: bool,
-    /// Time since the start of the process.
-    pub uptime: Duration,
 }
 
 /// Statistics of a RocksDB database at one moment.
@@ -285,7 +259,7 @@ impl MetricSet {
     }
 
     /// Returns all metrics as OpenMetrics text, with these samples.
-    pub fn encode(&self, node: &NodeSample, databases: &[DatabaseSample]) -> String {
+    pub fn encode(&self, node: &NodeStatus, databases: &[DatabaseSample]) -> String {
         self.node.set(node);
         self.databases.set(databases);
         self.process.set(node.uptime);
@@ -358,7 +332,7 @@ impl NodeGauges {
         }
     }
 
-    fn set(&self, sample: &NodeSample) {
+    fn set(&self, sample: &NodeStatus) {
         self.term.set(sample.term);
         self.commit_index.set(sample.commit_index);
         self.applied_index.set(sample.applied_index);
@@ -367,9 +341,9 @@ impl NodeGauges {
         self.snapshot_index.set(sample.snapshot_index);
         self.revision.set(sample.revision);
         self.pending_proposals.set(sample.pending_proposals);
-        self.is_leader.set(sample.is_leader.into());
-        self.has_leader.set(sample.has_leader.into());
-        self.is_learner.set(sample.is_learner.into());
+        self.is_leader.set((sample.leader_id != 0 && sample.leader_id == sample.id).into());
+        self.has_leader.set((sample.leader_id != 0).into());
+        self.is_learner.set(sample.learner.into());
     }
 }
 
@@ -501,12 +475,13 @@ mod tests {
         metrics.checks_done.inc_by(3);
         metrics.state_hash_seconds.set(2.5);
         metrics.observe_http("PUT", "/{key}", 204, Duration::from_millis(2));
-        let node = NodeSample {
+        let node = NodeStatus {
             term: 7,
             pending_proposals: 3,
-            is_leader: true,
+            id: 2,
+            leader_id: 2,
             uptime: Duration::from_millis(1500),
-            ..NodeSample::default()
+            ..NodeStatus::default()
         };
         let raft = DatabaseSample { name: "raft", sst_bytes: 4096, ..DatabaseSample::default() };
         let encoded = metrics.encode(&node, &[raft]);
@@ -524,7 +499,7 @@ mod tests {
             ("metastore_consistency_checks_undecided_total", 0.0),
             ("metastore_state_hash_seconds", 2.5),
             ("metastore_raft_is_leader", 1.0),
-            ("metastore_raft_has_leader", 0.0),
+            ("metastore_raft_has_leader", 1.0),
             ("metastore_process_uptime_seconds", 1.5),
             ("metastore_rocksdb_sst_bytes{database=\"raft\"}", 4096.0),
             (
@@ -539,7 +514,7 @@ mod tests {
 
     #[test]
     fn every_sample_begins_with_the_projects_name() {
-        let encoded = Metrics::new().encode(&NodeSample::default(), &[]);
+        let encoded = Metrics::new().encode(&NodeStatus::default(), &[]);
         for line in encoded.lines().filter(|line| !line.starts_with('#')) {
             assert!(line.starts_with("metastore_"), "{line}");
         }

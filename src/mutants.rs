@@ -1,14 +1,18 @@
 //! Seeded bugs for mutation testing, which prove that the tests find such bugs.
 //!
 //! Each [`Mutant`] changes one line of this program. The bugs exist only in builds with the feature
-//! `mutants`, and no shipped binary has it. Without the feature, every `mutant!` is `false` at
-//! compile time. `make mutants` runs the tests once for each mutant, and fails if the tests do not
-//! find one.
+//! `mutants`, and no shipped binary has it. Without the feature, every `mutant!` is switched off
+//! at compile time. `make mutants` runs the tests once for each mutant, and fails if the tests do
+//! not find one.
 
-/// Returns whether this bug is active.
+/// `mutant!(Name)` returns whether this bug is active. `mutant!(Name, right, wrong)` is the operand
+/// `right`, which the bug replaces with `wrong`.
 macro_rules! mutant {
     ($name:ident) => {
         $crate::mutants::is_on($crate::mutants::Mutant::$name)
+    };
+    ($name:ident, $right:expr, $wrong:expr) => {
+        if mutant!($name) { $wrong } else { $right }
     };
 }
 
@@ -131,7 +135,7 @@ mutants! {
     ForgetMembers,
     /// A key that is created again continues with the version from before its deletion.
     VersionSurvivesDeletion,
-    /// Deleting a range leaves its last key.
+    /// Deleting a range leaves its first key.
     DeleteRangeLeavesOne,
     /// Readers see the intermediate steps of a large deletion.
     ShowHalfDeletion,

@@ -7,7 +7,7 @@ use std::{
     process::{Command, Output},
 };
 
-use metastore::metrics::{Metrics, NodeSample};
+use metastore::metrics::{Metrics, NodeStatus};
 
 /// Runs the program in an empty directory. Of the `METASTORE_` environment variables, only the
 /// given ones are set.
@@ -407,7 +407,7 @@ fn every_option_and_every_metric_is_documented() {
             assert!(pages.contains(&option), "{command:?}: {option} is in no page");
         }
     }
-    let metrics = Metrics::new().encode(&NodeSample::default(), &[]);
+    let metrics = Metrics::new().encode(&NodeStatus::default(), &[]);
     let names = metrics.lines().filter_map(|line| line.strip_prefix("# TYPE metastore_"));
     let names: Vec<&str> = names.filter_map(|rest| rest.split(' ').next()).collect();
     assert!(names.len() > 20, "{names:?}");

@@ -3,6 +3,10 @@
 
 #![allow(missing_docs, clippy::all, clippy::pedantic, clippy::unwrap_used)]
 
+#[warn(missing_docs, clippy::all)]
+mod keys;
+
+pub use keys::{End, KeyRange};
 pub use metastore::v1::*;
 
 pub mod metastore {

@@ -20,18 +20,19 @@ use std::{
 use axum::{
     body::{Body, HttpBody as _},
     extract::Request,
-    http::{Method, header::CONTENT_LENGTH},
+    http::header::CONTENT_LENGTH,
     response::{IntoResponse, Response},
 };
 use futures_util::future::BoxFuture;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::{
-    Limits,
-    etcd::{self, Duration, Method as Call},
-    gateway,
-    http::{Refusal, has_option, is_for_operators, lasts},
+    Limits, Routed,
+    classify::{Kind, Plain},
+    etcd, gateway,
+    http::Refusal,
     read_ahead::ReadAhead,
+    turn::TURN,
 };
 use crate::{
     metrics::Metrics,
@@ -49,47 +50,6 @@ const SHARE: usize = 16;
 /// It is high enough to fill every batch of the log.
 const TURNS: usize = 2_048;
 
-/// Streaming calls whose responses are the requested data. Other streams send events as they
-/// happen.
-const DATA_STREAMS: [&str; 2] =
-    ["/etcdserverpb.KV/RangeStream", "/etcdserverpb.Maintenance/Snapshot"];
-
-tokio::task_local! {
-    /// Semaphore permit of the request that is being answered, if it needed one.
-    static TURN: Cell<Option<OwnedSemaphorePermit>>;
-}
-
-/// Releases the permit of this request, so that the next queued request can proceed. Call this
-/// before waiting for something that other clients can hold indefinitely.
-pub(super) fn give_turn_back() {
-    // Most requests have no permit.
-    let _turn = TURN.try_with(Cell::take);
-}
-
-/// Response, and the route that gave it, as a metrics label. Labels come from a fixed set and never
-/// contain a key.
-pub(super) type Routed = (Response, &'static str);
-
-/// Properties of a plain (non-gRPC) request that the gate needs.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Plain {
-    kind: Kind,
-    method: &'static str,
-    is_head: bool,
-    pub(super) is_for_gateway: bool,
-}
-
-impl Plain {
-    pub(super) fn of(request: &Request) -> Self {
-        Self {
-            kind: kind(request),
-            method: method_label(request.method()),
-            is_head: request.method() == Method::HEAD,
-            is_for_gateway: gateway::is_for(request),
-        }
-    }
-}
-
 /// Admission control for requests. Clones share their state.
 #[derive(Debug, Clone)]
 pub(super) struct Gate {
@@ -103,20 +63,6 @@ pub(super) struct Gate {
     turns: Arc<Semaphore>,
     read_ahead: ReadAhead,
     metrics: Metrics,
-}
-
-/// Kind of a request, which decides the limit that it counts against.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Kind {
-    Ordinary,
-    /// Request of an operator, which must get in when clients have filled the rest.
-    Operator,
-    /// Request that lasts as long as its client likes, and so must not take a slot from requests
-    /// that end by themselves.
-    Lasting {
-        /// Whether the stream sends events as they happen, and may be left unread.
-        tells: bool,
-    },
 }
 
 impl Gate {
@@ -184,13 +130,14 @@ impl Gate {
     /// response, and the slot that the call holds until the response is sent.
     pub(super) async fn pass_call<'a>(
         &self,
-        call: Call,
+        path: &'static str,
+        kind: Kind,
         own: &RequestCount,
         mut request: Request,
         answer: impl FnOnce(Request) -> BoxFuture<'a, Response>,
     ) -> (Response, Option<Permit>) {
         let started = Instant::now();
-        let place = self.enter(kind_of_call(call), own);
+        let place = self.enter(kind, own);
         let turn = match &place {
             Some(place) => self.turn(place, &mut request).await.ok(),
             None => None,
@@ -201,7 +148,7 @@ impl Gate {
             None => etcd::overloaded(),
         };
         let code = etcd::code_label(response.headers());
-        self.metrics.observe_grpc(call.path, code, started.elapsed());
+        self.metrics.observe_grpc(path, code, started.elapsed());
         (response, place)
     }
 
@@ -261,27 +208,6 @@ impl Drop for Permit {
     }
 }
 
-fn kind_of_call(call: Call) -> Kind {
-    match call.duration {
-        Duration::Brief => Kind::Ordinary,
-        Duration::Waiting => Kind::Lasting { tells: false },
-        Duration::Stream => Kind::Lasting { tells: !DATA_STREAMS.contains(&call.path) },
-    }
-}
-
-/// Returns the kind of a plain request.
-fn kind(request: &Request) -> Kind {
-    if let Some(route) = gateway::Route::of(request)
-        && let lasting @ Kind::Lasting { .. } = kind_of_call(Call::at(route.method))
-    {
-        return lasting;
-    }
-    if lasts(request) {
-        return Kind::Lasting { tells: has_option(request, b"watch") };
-    }
-    if is_for_operators(request.uri().path()) { Kind::Operator } else { Kind::Ordinary }
-}
-
 /// Returns the response to a HEAD request: the length of the body in `Content-Length`, without the
 /// body.
 fn without_body(response: Response) -> Response {
@@ -290,19 +216,6 @@ fn without_body(response: Response) -> Response {
         head.headers.entry(CONTENT_LENGTH).or_insert_with(|| length.into());
     }
     Response::from_parts(head, Body::empty())
-}
-
-/// Returns the metrics label of a method. Clients can invent methods, but the number of labels must
-/// stay small.
-fn method_label(method: &Method) -> &'static str {
-    match *method {
-        Method::GET => "GET",
-        Method::HEAD => "HEAD",
-        Method::PUT => "PUT",
-        Method::POST => "POST",
-        Method::DELETE => "DELETE",
-        _ => "other",
-    }
 }
 
 #[cfg(test)]
@@ -415,7 +328,7 @@ mod tests {
     fn streams_of_new_events_may_be_left_unread() {
         let may_rest = |request: axum::http::request::Builder| {
             let request = request.body(Body::empty()).expect("a request");
-            gate(9, 9).enter(kind(&request), &RequestCount::default()).may_rest()
+            gate(9, 9).enter(Plain::of(&request).kind, &RequestCount::default()).may_rest()
         };
         for path in ["/key?watch", "/a/?prefix&watch&revision=2"] {
             assert!(may_rest(Request::get(path)), "{path}");
@@ -425,17 +338,6 @@ mod tests {
             assert!(!may_rest(Request::get(path)), "{path}");
         }
         assert!(!may_rest(Request::post("/v3/maintenance/snapshot")));
-        for (path, tells) in [
-            ("/etcdserverpb.Watch/Watch", true),
-            ("/etcdserverpb.Lease/LeaseKeepAlive", true),
-            ("/etcdserverpb.KV/RangeStream", false),
-            ("/v3lockpb.Lock/Lock", false),
-        ] {
-            assert_eq!(kind_of_call(Call::at(path)), Kind::Lasting { tells }, "{path}");
-        }
-        for path in DATA_STREAMS {
-            assert_eq!(Call::at(path).path, path);
-        }
     }
 
     #[tokio::test]
@@ -454,11 +356,5 @@ mod tests {
             assert!(length.parse::<u64>().expect("a number") >= 7);
             assert_eq!(response.body().size_hint().exact(), Some(0));
         }
-    }
-
-    #[test]
-    fn unknown_methods_share_a_metrics_label() {
-        assert_eq!(method_label(&Method::from_bytes(b"BREW").expect("a token")), "other");
-        assert_eq!(method_label(&Method::PUT), "PUT");
     }
 }

@@ -6,6 +6,7 @@
 //! flight.
 
 mod auth;
+mod classify;
 pub mod etcd;
 pub mod gate;
 mod gateway;
@@ -13,6 +14,7 @@ mod http;
 mod json;
 mod read_ahead;
 mod reads;
+mod turn;
 
 use std::{sync::Arc, time::Duration};
 
@@ -26,7 +28,8 @@ use slog::Logger;
 
 use crate::{
     api::{
-        gate::{Gate, Permit, Plain, Routed},
+        classify::{Plain, kind_of_call},
+        gate::{Gate, Permit},
         http::Passed,
         read_ahead::ReadAhead,
         reads::Reads,
@@ -68,6 +71,10 @@ fn body_timeout(idle_timeout: Duration, received: usize) -> Duration {
     let millis = (received as u64).saturating_mul(1000) / MIN_BODY_BYTES_PER_SECOND;
     idle_timeout.saturating_add(Duration::from_millis(millis))
 }
+
+/// Response, and the route that gave it, as a metrics label. Labels come from a fixed set and never
+/// contain a key.
+type Routed = (Response, &'static str);
 
 /// Limits of the API.
 #[derive(Debug, Clone)]
@@ -197,7 +204,7 @@ impl Service for Api {
             let answer = |request| -> BoxFuture<'_, Response> {
                 Box::pin(protocols.etcd.answer(method, request))
             };
-            return gate.pass_call(method, tally, request, answer).await;
+            return gate.pass_call(method.path, kind_of_call(method), tally, request, answer).await;
         }
         // Only plain requests are checked: browsers speak HTTP/2, and with it gRPC, only over TLS.
         let (answered, allowed) = match access.check(&request) {

@@ -7,13 +7,16 @@
 
 use std::{sync::Arc, thread::available_parallelism, time::Duration};
 
+use slog::{Logger, crit};
 use tokio::{
     runtime,
     sync::{OwnedSemaphorePermit, Semaphore},
     time::timeout,
 };
+use tokio_util::sync::CancellationToken;
 
-use super::gate::give_turn_back;
+use super::turn::give_turn_back;
+use crate::{error::Fatal, node::Handle};
 
 /// Minimum number of concurrent range scans. Each keeps a thread busy, and running more scans than
 /// there are processors finishes none earlier and delays others. Each may build a response of the
@@ -60,6 +63,31 @@ pub(super) struct Reads {
 /// Permit for a slow read. Dropping it releases the permit.
 #[derive(Debug)]
 pub(super) struct ReadSlot(#[expect(dead_code, reason = "held for its drop")] OwnedSemaphorePermit);
+
+impl ReadSlot {
+    /// Runs a read on a blocking thread. Returns `None` if the runtime stops, because it then drops
+    /// the tasks that have not begun.
+    pub(super) async fn run<T: Send + 'static>(
+        self,
+        read: impl FnOnce() -> T + Send + 'static,
+    ) -> Option<T> {
+        let abandoned = CancellationToken::new();
+        let _caller = abandoned.clone().drop_guard();
+        let reading = tokio::task::spawn_blocking(move || {
+            // Held by the read itself, not by the request, which the client may abandon.
+            let _slot = self;
+            // Skips the read if the caller is gone, because blocking threads may be scarce.
+            (!abandoned.is_cancelled()).then(read)
+        });
+        reading.await.ok().flatten()
+    }
+}
+
+/// Stops the node after a failed read of its disk, because it can no longer be trusted.
+pub(super) fn stop_node(handle: &Handle, logger: &Logger, fatal: Fatal) {
+    crit!(logger, "a read of the state database failed, stopping"; "error" => %fatal);
+    handle.fail(fatal);
+}
 
 /// Permit to stream a response from a thread of its own. Dropping it releases the permit.
 #[derive(Debug)]

@@ -30,7 +30,7 @@ use super::{
 use crate::{
     error::Fatal,
     proto::{AppliedState, Deletion, Deletions, KeyRecord},
-    storage::{Batch, Family, KeyRange, Reader, keys, successor},
+    storage::{Batch, Family, KeyBounds, Reader, keys, successor},
 };
 
 /// Number of deleted keys, and bytes of these keys and their records. As a limit, it is reached
@@ -162,7 +162,7 @@ fn rows<'a, R: Reader + Sync>(reader: &'a ValueResolver<R>, deletion: &Deletion)
     }
     let lease = *lease;
     let (_, upper) = keys::lease_keys(lease);
-    let range: KeyRange = (Bound::Included(keys::lease_key(lease, from).into()), upper);
+    let range: KeyBounds = (Bound::Included(keys::lease_key(lease, from).into()), upper);
     Box::new(decode::attached(&reader.0, range).map(move |key| {
         let key = key?;
         let row = reader.0.get(Family::Current, &key)?.ok_or_else(|| lost_key(&key, lease))?;

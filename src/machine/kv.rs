@@ -9,13 +9,13 @@ use super::{
     leases, lookups,
     range::header,
     stop::Stopped,
-    store::read_view::{Keys, key_value},
+    store::read_view::Keys,
     writes::{KeyState, Writes},
 };
 use crate::{
     error::Fatal,
     proto::{
-        Condition, Delete, KeyRecord, Outcome, Put, Refused, Unit,
+        Condition, Delete, KeyRange, KeyRecord, Outcome, Put, Refused, Unit,
         etcdserverpb::{DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse},
         mvccpb::KeyValue,
         outcome::Result as Is,
@@ -91,7 +91,7 @@ pub(super) fn etcd_put<R: Reader>(
         }
     }
     let previous = before.record().filter(|_| put.prev_kv).cloned();
-    let prev_kv = previous.map(|record| key_value(put.key.clone(), record));
+    let prev_kv = previous.map(|record| KeyValue::from((put.key.clone(), record)));
     let bytes = prev_kv.as_ref().map_or(0, Message::encoded_len) as u64;
     *max_bytes = max_bytes.checked_sub(bytes).ok_or(Refused::ResponseTooLarge)?;
     writes.set(&put.key, before, value, lease);
@@ -107,16 +107,16 @@ pub(super) fn delete_range<R: Reader>(
 ) -> Stopped<DeleteRangeResponse> {
     let mut doomed = find_doomed(writes, delete, max_bytes)?;
     let previous = std::mem::take(&mut doomed.previous);
-    if doomed.is_deferred {
-        let to = (delete.range_end[..] != [0]).then(|| delete.range_end.clone());
-        writes.defer_range(delete.key.clone(), to, doomed.count);
+    if doomed.is_deferred
+        && let Some(KeyRange::Range(first, end)) =
+            KeyRange::from_etcd(&delete.key, &delete.range_end)
+    {
+        writes.defer_range(first, end.into_key(), doomed.count);
     } else {
-        if mutant!(DeleteRangeLeavesOne) && doomed.keys.len() > 1 {
-            doomed.keys.pop();
-            doomed.count -= 1;
-        }
         writes.charge_deletion(doomed.size)?;
-        for (key, record) in doomed.keys {
+        for (key, record) in
+            doomed.keys.into_iter().skip(usize::from(mutant!(DeleteRangeLeavesOne)))
+        {
             writes.remove(&key, KeyState::Live(record));
         }
     }
@@ -154,7 +154,7 @@ fn find_doomed<R: Reader>(
             doomed.is_deferred = !delete.range_end.is_empty() && writes.defers(doomed.size);
         }
         if delete.prev_kv {
-            let pair = key_value(key.clone(), record.clone());
+            let pair = KeyValue::from((key.clone(), record.clone()));
             let rest = max_bytes.checked_sub(pair.encoded_len() as u64);
             *max_bytes = rest.ok_or(Refused::ResponseTooLarge)?;
             doomed.previous.push(pair);

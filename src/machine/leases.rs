@@ -5,8 +5,8 @@ use super::{answer, deletions::Size, stop::Stopped, writes::Writes};
 use crate::{
     error::Fatal,
     proto::{
-        CheckpointLeases, ExpireLeases, LeaseRecord, LeaseRenewal, Outcome, Refused, RenewLeases,
-        Unit, outcome::Result as Is,
+        CheckpointLeases, ExpireLeases, LeaseRecord, Outcome, Refused, RenewLeases, Unit,
+        outcome::Result as Is,
     },
     storage::Reader,
 };
@@ -55,8 +55,9 @@ pub(super) fn expire<R: Reader>(
 ) -> Result<Outcome, Fatal> {
     if expire.term == term || mutant!(ExpireOfFormerLeader) {
         for seen in &expire.leases {
-            let renewed = mutant!(ExpireRenewed) && writes.lease(seen.id)?.is_some();
-            if renewed || unrenewed(writes, seen)?.is_some() {
+            if let Some(lease) = writes.lease(seen.id)?
+                && (lease.renewal == seen.renewal || mutant!(ExpireRenewed))
+            {
                 end(writes, seen.id)?;
                 writes.commit();
             }
@@ -89,22 +90,15 @@ pub(super) fn checkpoint<R: Reader>(
 ) -> Result<Outcome, Fatal> {
     if checkpoint.term == term {
         for seen in &checkpoint.leases {
-            let renewed = writes.lease(seen.id)?.filter(|_| mutant!(CheckpointTakesBackRenewal));
-            if let Some(lease) = unrenewed(writes, seen)?.or(renewed) {
+            if let Some(lease) = writes.lease(seen.id)?
+                && (lease.renewal == seen.renewal || mutant!(CheckpointTakesBackRenewal))
+            {
                 let remaining_s = seen.remaining_s.clamp(0, lease.ttl_s);
                 writes.set_lease(LeaseRecord { remaining_s, ..lease });
             }
         }
     }
     Ok(done())
-}
-
-/// Returns the lease if it exists and was not renewed since the leader read it.
-fn unrenewed<R: Reader>(
-    writes: &Writes<'_, R>,
-    seen: &LeaseRenewal,
-) -> Result<Option<LeaseRecord>, Fatal> {
-    Ok(writes.lease(seen.id)?.filter(|lease| lease.renewal == seen.renewal))
 }
 
 fn end<R: Reader>(writes: &mut Writes<'_, R>, id: i64) -> Result<(), Fatal> {

@@ -19,7 +19,7 @@ mod range;
 mod state;
 mod stop;
 mod store;
-mod txn;
+pub mod txn;
 mod view;
 mod writes;
 

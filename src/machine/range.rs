@@ -11,7 +11,7 @@ use super::{
     store::{
         kv_ref::{EncodedPairs, PairRef},
         page_counts::{Page, PageCounts},
-        read_view::{Keys, ReadView, RevisionReader, key_value},
+        read_view::{Keys, ReadView, RevisionReader},
     },
 };
 use crate::{
@@ -52,8 +52,7 @@ pub(super) fn range<R: Reader>(
         (response.kvs, response.more) = (selected.pairs, selected.more);
         count
     };
-    let count = if mutant!(CountIsPage) { response.kvs.len() as u64 } else { count };
-    response.count = count.cast_signed();
+    response.count = mutant!(CountIsPage, count, response.kvs.len() as u64).cast_signed();
     Ok(response)
 }
 
@@ -173,7 +172,7 @@ fn select<R: Reader>(
         let record = if request.keys_only { at.get_without_value(key)? } else { at.get(key)? };
         let Some(record) = record else { return Ok(0) };
         if passes(request, &PairRef::new(key, &record)) {
-            selection.offer(key_value(key.clone(), record))?;
+            selection.offer(KeyValue::from((key.clone(), record)))?;
         }
         return Ok(1);
     }

@@ -223,6 +223,9 @@ impl<E: Engine> StateMachine<E> {
     }
 
     /// Writes an apply batch and updates the state in memory to match.
+    ///
+    /// Invariant: the data and the applied index are in one atomic batch, so that the replay after a
+    /// crash applies each entry exactly once.
     fn write(
         &mut self,
         mut batch: Batch,
@@ -232,6 +235,7 @@ impl<E: Engine> StateMachine<E> {
     ) -> Result<(), Fatal> {
         let point_from = self.point_from();
         self.relocation.note_written(batch.bytes());
+        // 1. Open the seqlock, so that readers notice the write.
         if applied.deleting {
             self.epoch.begin_steps()
         } else {
@@ -243,10 +247,11 @@ impl<E: Engine> StateMachine<E> {
             self.store.write(Batch { ops: data }, point_from, false)?;
             batch = Batch { ops: meta };
         }
-        // A removed member leaves for good once it is told of its removal. So a membership change
-        // must be durable before anybody learns of it.
+        // 2. Write. A removed member leaves for good once it is told of its removal. So a membership
+        // change must be durable before anybody learns of it.
         self.store.write(batch, point_from, members.is_some())?;
         applied = self.delete_deferred(applied)?;
+        // 3. Publish the new revision, now that all its changes are written.
         self.epoch.end(applied.revision, applied.compacted);
         let is_compacted = applied.compacted != self.applied.compacted;
         self.applied = applied;
@@ -273,12 +278,10 @@ impl<E: Engine> StateMachine<E> {
     /// # Errors
     /// When the record is damaged or the disk refuses the read.
     pub fn durable_index(&self) -> Result<u64, Fatal> {
-        if mutant!(TrustUndurable) {
-            return Ok(self.applied.index);
-        }
         let applied = self.engine().get_durable(Family::Meta, keys::APPLIED)?;
         let applied = applied.map(|row| decode::decode(Family::Meta, keys::APPLIED, row));
-        Ok(applied.transpose()?.map_or(0, |applied: AppliedState| applied.index))
+        let applied: AppliedState = applied.transpose()?.unwrap_or_default();
+        Ok(mutant!(TrustUndurable, applied.index, self.applied.index))
     }
 
     /// Returns the revision of the store; 1 before the first write.
@@ -325,10 +328,7 @@ impl<E: Engine> StateMachine<E> {
     /// # Errors
     /// When the disk refuses the write.
     pub fn flush(&self) -> Result<(), Fatal> {
-        if mutant!(SnapshotWithoutFlush) {
-            return Ok(());
-        }
-        self.engine().flush()
+        mutant!(SnapshotWithoutFlush, self.engine().flush(), Ok(()))
     }
 
     /// Returns the state database.

@@ -5,6 +5,8 @@
 //! checked. Then they are executed in order, and each operation sees the effects of those before
 //! it.
 
+mod duplicates;
+
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
@@ -18,7 +20,7 @@ use super::{
 };
 use crate::{
     proto::{
-        KeyRecord, Refused,
+        KeyRange, KeyRecord, Refused,
         etcdserverpb::{
             Compare, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, RequestOp,
             ResponseOp, TxnRequest, TxnResponse,
@@ -29,6 +31,8 @@ use crate::{
     },
     storage::Reader,
 };
+
+pub use duplicates::{DuplicateKey, check_duplicates};
 
 /// Operations that a transaction executes, selected by its comparisons.
 struct Chosen<'a> {
@@ -72,7 +76,7 @@ pub(super) fn has_put(request: &TxnRequest) -> bool {
 }
 
 /// Returns whether any branch of a transaction writes.
-pub(super) fn has_write(request: &TxnRequest) -> bool {
+pub fn has_write(request: &TxnRequest) -> bool {
     let writes = |request: &Request| {
         matches!(request, Request::RequestPut(_) | Request::RequestDeleteRange(_))
     };
@@ -195,9 +199,12 @@ fn puts_what_it_deletes(chosen: &Chosen<'_>) -> bool {
     }
     let (mut puts, mut deleted) = (BTreeSet::new(), Vec::new());
     collect(chosen, &mut puts, &mut deleted);
-    deleted.iter().any(|delete| {
-        let next = puts.range::<Bytes, _>(&delete.key..).next();
-        next.is_some_and(|key| delete.range_end[..] == [0] || **key < delete.range_end)
+    deleted.iter().any(|delete| match KeyRange::from_etcd(&delete.key, &delete.range_end) {
+        Some(KeyRange::Range(first, end)) => {
+            puts.range::<Bytes, _>(first..).next().is_some_and(|key| end.is_after(key))
+        }
+        // The deletion of a single key is never deferred.
+        Some(KeyRange::Key(_)) | None => false,
     })
 }
 

@@ -203,6 +203,9 @@ impl<'a, R: Reader> Writes<'a, R> {
     }
 
     /// Ends a command. If it changed any key, its changes become the next revision.
+    ///
+    /// Invariant: the changes in `open` belong to revision `applied.revision + 1`. So revisions have
+    /// no gaps, and none is empty.
     pub fn commit(&mut self) {
         if !self.has_changed() {
             return;
@@ -333,12 +336,13 @@ impl<'a, R: Reader> Writes<'a, R> {
     pub fn set(&mut self, key: &Bytes, before: KeyState, value: Bytes, lease: i64) {
         let previous = before.record();
         let revision = self.applied.revision + 1;
-        let unknown =
-            if mutant!(VersionSurvivesDeletion) { before.last_change().changes } else { 0 };
         let after = KeyRecord {
             create_revision: previous.map_or(revision, |record| record.create_revision),
             mod_revision: revision,
-            version: previous.map_or(unknown, |record| record.version) + 1,
+            version: previous.map_or(
+                mutant!(VersionSurvivesDeletion, 0, before.last_change().changes),
+                |record| record.version,
+            ) + 1,
             lease,
             value,
             sub: self.next_sub(),
@@ -488,10 +492,14 @@ impl<'a, R: Reader> Writes<'a, R> {
     /// Writes the change of a key from one state to another, and the new record if the key still
     /// exists. The change is not written if its revision is already compacted away, which is so for
     /// old states in an imported snapshot file.
+    ///
+    /// Invariants: each change links to the previous change of its key (the MVCC chain). It
+    /// references the previous value only if that change is not compacted away.
     fn change(&mut self, key: &Bytes, before: KeyState, after: KeyState) {
         let last = before.last_change();
         let Tombstone { revision, sub, changes } = after.last_change();
         let compacted = self.compacted();
+        // 1. Decide whether to reference the previous value or to copy it.
         let is_kept = last.revision >= compacted || mutant!(LeaveToForgotten);
         let is_apart = self.leave_apart && before.record().is_some() && is_kept;
         let mut change = Change {
@@ -508,6 +516,7 @@ impl<'a, R: Reader> Writes<'a, R> {
         } else {
             encode::change(&mut change)
         };
+        // 2. Write the current record, the change, and at intervals a sample for historical reads.
         if change.record.is_some() {
             self.pending.put(Family::Current, key.clone(), rows.record);
         }

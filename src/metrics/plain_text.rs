@@ -40,7 +40,7 @@ pub fn from_open_metrics(encoded: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::metrics::{Metrics, NodeSample};
+    use crate::metrics::{Metrics, NodeStatus};
 
     #[test]
     fn plain_text_differs_from_openmetrics_only_in_descriptions() {
@@ -61,7 +61,7 @@ mod tests {
     fn every_sample_follows_its_type_line() {
         let metrics = Metrics::new();
         metrics.observe_http("PUT", "/{key}", 204, std::time::Duration::from_millis(2));
-        let plain = from_open_metrics(&metrics.encode(&NodeSample::default(), &[]));
+        let plain = from_open_metrics(&metrics.encode(&NodeStatus::default(), &[]));
         let (mut name, mut kind, mut samples) = ("", "", 0);
         for line in plain.lines() {
             if let Some(described) = line.strip_prefix("# TYPE ") {

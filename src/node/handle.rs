@@ -22,6 +22,7 @@ use crate::{
     check::Report,
     error::{Fatal, Rejected},
     machine::{self, View, command},
+    metrics::{NodeStatus, PeerStatus},
     proto::{Caller, Command, Identity, Members, Outcome, command::Op, forward_request},
     replica::{self, Answer, Event, Role},
     storage::{
@@ -29,7 +30,7 @@ use crate::{
         rocks::{RocksEngine, RocksMetrics},
     },
     transport::{Directory, Inbox, PeerClient},
-    version::PROTOCOL,
+    version::{PROTOCOL, REVISION},
 };
 
 /// Handle through which APIs use the node. Cheap to clone.
@@ -105,54 +106,6 @@ pub(super) struct Databases {
     pub raft: RocksEngine,
     pub state: RocksEngine,
     pub view: View<RocksEngine>,
-}
-
-/// Status of a node and its view of the cluster.
-#[derive(Debug, Clone, Default)]
-pub struct Status {
-    /// This member's id.
-    pub id: u64,
-    /// The cluster's id, 0 while forming.
-    pub cluster_id: u64,
-    /// `leader`, `follower`, `candidate`, `learner` or `forming`.
-    pub role: &'static str,
-    /// The leader's id, 0 when unknown.
-    pub leader_id: u64,
-    /// Raft's term.
-    pub term: u64,
-    /// Index of the last entry known to be committed.
-    pub commit_index: u64,
-    /// Index of the last applied entry.
-    pub applied_index: u64,
-    /// Index of the first entry in the log.
-    pub first_index: u64,
-    /// Index of the last entry in the log.
-    pub last_index: u64,
-    /// Index of the newest snapshot.
-    pub snapshot_index: u64,
-    /// The store's revision.
-    pub revision: u64,
-    /// Whether this member is a learner.
-    pub learner: bool,
-    /// Time since the process started.
-    pub uptime: Duration,
-    /// Bytes both databases occupy.
-    pub db_size_bytes: u64,
-    /// Number of commands that wait for their answer.
-    pub pending_proposals: u64,
-    /// Progress of each member; known only on the leader.
-    pub peers: Vec<PeerStatus>,
-}
-
-/// Replication progress of a member, as the leader sees it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PeerStatus {
-    /// The member's id.
-    pub id: u64,
-    /// Highest index at which the member's log is known to match the leader's.
-    pub matched: u64,
-    /// Whether the leader heard from the member within the last election timeout.
-    pub active: bool,
 }
 
 impl Handle {
@@ -274,21 +227,21 @@ impl Handle {
     }
 
     /// Returns the status of this node.
-    pub fn status(&self) -> Status {
-        let phase = self.shared.phase.borrow().clone();
-        let Phase::Running(running) = phase else {
-            return Status {
-                id: self.shared.id,
-                role: "forming",
-                uptime: self.shared.started.elapsed(),
-                ..Status::default()
-            };
+    pub fn status(&self) -> NodeStatus {
+        let forming = NodeStatus {
+            id: self.shared.id,
+            version: env!("CARGO_PKG_VERSION"),
+            build: REVISION,
+            role: "forming",
+            uptime: self.shared.started.elapsed(),
+            ..NodeStatus::default()
         };
+        let phase = self.shared.phase.borrow().clone();
+        let Phase::Running(running) = phase else { return forming };
         let status = running.status.borrow().clone();
         let learner = !running.votes(self.shared.id);
         let databases = running.view.read().clone();
-        Status {
-            id: self.shared.id,
+        NodeStatus {
             cluster_id: running.identity.cluster_id,
             role: role_name(status.role.role, learner),
             leader_id: status.role.leader_id,
@@ -300,7 +253,6 @@ impl Handle {
             snapshot_index: status.snapshot_index,
             revision: self.report(databases.view.revision()).unwrap_or_default(),
             learner,
-            uptime: self.shared.started.elapsed(),
             db_size_bytes: databases.raft.size_bytes() + databases.state.size_bytes(),
             pending_proposals: status.pending_proposals as u64,
             peers: status
@@ -308,6 +260,7 @@ impl Handle {
                 .iter()
                 .map(|&(id, matched, active)| PeerStatus { id, matched, active })
                 .collect(),
+            ..forming
         }
     }
 

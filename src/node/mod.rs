@@ -78,7 +78,7 @@ use crate::{
     transport::{PeerClient, PeerService, ServerOptions, Timing, server},
 };
 
-pub use handle::{Handle, PeerStatus, Status};
+pub use handle::Handle;
 pub use role::Leadership;
 pub use start::restored::found_restored;
 pub use watch::control::{WatchControl, WatchNotices};

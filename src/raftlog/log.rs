@@ -69,8 +69,6 @@ impl<E: Engine> RaftLog<E> {
                 applied.index, recovered.truncated.index, recovered.last.index
             )));
         }
-        let forgets = mutant!(ForgetConfState);
-        let conf_state = if forgets { own_conf_state(recovered) } else { conf_state };
         let mut hard_state = recovered.hard_state.clone();
         // Raft does not persist the commit index with every entry that it hands out.
         if !mutant!(ForgetAppliedCommit) {
@@ -80,7 +78,11 @@ impl<E: Engine> RaftLog<E> {
             engine,
             tail: Tail::new(recovered.last.index),
             hard_state,
-            conf_state,
+            conf_state: mutant!(
+                ForgetConfState,
+                conf_state,
+                ConfState::from((recovered.identity.map(|own| own.member_id), None))
+            ),
             truncated: recovered.truncated,
             last_index: recovered.last.index,
             installed: recovered.snapshot.index,
@@ -310,12 +312,6 @@ impl<E: Engine> Storage for RaftLog<E> {
         self.snapshot_wanted.set(true);
         Err(Error::Store(StorageError::SnapshotTemporarilyUnavailable))
     }
-}
-
-/// Returns the configuration of a cluster with only this member.
-fn own_conf_state(recovered: &Recovered) -> ConfState {
-    let own = recovered.identity.as_ref().map_or(0, |identity| identity.member_id);
-    ConfState { voters: vec![own], ..ConfState::default() }
 }
 
 fn store_error(fatal: Fatal) -> Error {

@@ -41,6 +41,8 @@ impl<E: Engine> LogWriter<E> {
     /// Writes a group of changes as one batch (group commit). Syncs it if any of them requires
     /// that. When this returns, all of them may be confirmed.
     ///
+    /// Invariant: the batch is atomic, so a crash never parts entries from their hard state.
+    ///
     /// # Errors
     /// When the disk refuses the write. Then no change of the group may be confirmed, now or later.
     pub fn write(&mut self, group: &[Persist]) -> Result<(), Fatal> {
@@ -55,7 +57,12 @@ impl<E: Engine> LogWriter<E> {
         self.engine.write(batch, sync)
     }
 
+    /// Adds one change to a batch. The order matters: later steps overwrite earlier ones.
+    ///
+    /// Invariant: the stored entries follow the truncated position without a gap, and none lies
+    /// beyond `last_index`.
     fn encode(&mut self, persist: &Persist, batch: &mut Batch) -> Result<(), Fatal> {
+        // 1. A snapshot replaces the whole log and selects its state directory.
         if let Some(position) = persist.install {
             batch.delete_range(
                 Family::Entries,
@@ -69,6 +76,7 @@ impl<E: Engine> LogWriter<E> {
             }
             self.last_index = 0;
         }
+        // 2. Append, and delete the rest of a former leader's longer log.
         if let (Some(first), Some(last)) = (persist.entries.first(), persist.entries.last()) {
             debug_assert!(self.last_index == 0 || first.index <= self.last_index + 1);
             for entry in &persist.entries {
@@ -84,10 +92,12 @@ impl<E: Engine> LogWriter<E> {
             }
             self.last_index = last.index;
         }
+        // 3. Store term, vote and commit index.
         if let Some(hard_state) = &persist.hard_state {
             let value = hard_state.write_to_bytes().map_err(encoding)?;
             batch.put(Family::State, keys::HARD_STATE, value);
         }
+        // 4. Truncate the entries that the durable state no longer needs.
         if let Some(position) = persist.compact {
             batch.put(Family::State, keys::TRUNCATED, position.encode_to_vec());
             batch.delete_range(

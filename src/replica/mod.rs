@@ -32,7 +32,7 @@ mod tests;
 use std::{collections::BTreeSet, sync::Arc};
 
 use raft::{
-    Config, RawNode, StateRole,
+    Config, RawNode, ReadOnlyOption, StateRole,
     eraftpb::{Message, MessageType},
 };
 use rand::{SeedableRng as _, rngs::SmallRng};
@@ -115,7 +115,13 @@ impl Options {
             max_inflight_msgs: 64,
             check_quorum: true,
             pre_vote: true,
-            read_only_option: reads::confirmation(),
+            // Reads are confirmed by asking the other members. A leader lease would rely on the
+            // clock, and a clock may stand still.
+            read_only_option: mutant!(
+                LeaseBasedRead,
+                ReadOnlyOption::Safe,
+                ReadOnlyOption::LeaseBased
+            ),
             batch_append: true,
             // The replica sends the commit index itself if no other message has carried it (see
             // `announcements`).
@@ -128,6 +134,13 @@ impl Options {
 }
 
 /// One member's raft node, with everything that is decided around it.
+///
+/// Invariants between the indexes of the log:
+///
+/// ```text
+/// applied <= handed out to the state machine <= committed <= last index
+/// durable commit <= written commit <= committed
+/// ```
 pub struct Replica<E: Engine> {
     options: Options,
     node: RawNode<RaftLog<E>>,
@@ -280,7 +293,12 @@ impl<E: Engine> Replica<E> {
         Role { role: raft.state, term: raft.term, leader_id: raft.leader_id }
     }
 
+    /// Passes the message of a peer to raft.
+    ///
+    /// Invariants: a malformed message changes no state. No answer leaves from here; `pump` decides
+    /// when it may. `told_commit` never decreases.
     fn step(&mut self, message: Message) {
+        // 1. Validate, because raft trusts its input.
         let wrong = validate::message(&message, self.options.id)
             .err()
             .or_else(|| self.contradiction(&message))
@@ -290,8 +308,10 @@ impl<E: Engine> Replica<E> {
             slog::warn!(self.logger, "dropped a {kind:?} from member {}: {why}", message.from);
             return;
         }
+        // 2. Record the evidence about the sender, even if the message is ignored below.
         self.peer_durability(&message);
         self.hear_answer(&message);
+        // 3. Ignore requests that this member must not act on.
         let ignored = match message.get_msg_type() {
             // Checked on a leader too: if the message has a later term, raft steps down and then
             // campaigns.
@@ -310,10 +330,12 @@ impl<E: Engine> Replica<E> {
             MessageType::MsgHeartbeat => (message.commit, message.reject_hint),
             _ => (0, 0),
         };
-        // An error (an unknown sender, an old term) is raft's ordinary way of ignoring a message.
+        // 4. Step raft. An error (an unknown sender, an old term) is its ordinary way of ignoring a
+        // message.
         if let Err(e) = self.node.step(message) {
             slog::debug!(self.logger, "ignored a message: {e}");
         }
+        // 5. Believe the indexes only if raft now takes the sender for the leader.
         if from == self.node.raft.leader_id {
             self.told_commit = self.told_commit.max(commit);
             self.snapshots.held(held);
@@ -400,18 +422,19 @@ impl<E: Engine> Replica<E> {
         }
     }
 
+    /// Begins a ReadIndex round for the queued reads, and answers the reads that can be served.
+    ///
+    /// Invariant: commit index at a read's arrival <= index of its round <= `applied` at its answer.
     fn begin_reads(&mut self, effects: &mut Vec<Effect>) {
         let raft = &self.node.raft;
         // Without a leader, or before the leader has committed an entry of its term, raft drops a
         // round silently. The reads keep waiting.
         let answers = raft.leader_id != 0 && (!self.leads() || raft.commit_to_current_term());
-        let index = raft.raft_log.committed;
-        let skips_round = mutant!(ReadWithoutRound) && self.leads();
         if answers && let Some(context) = self.reads.begin_round(self.now) {
-            match skips_round {
-                true => self.reads.confirm(&context, index),
-                false => self.node.read_index(context),
+            if mutant!(ReadWithoutRound) && self.leads() {
+                return self.reads.confirm(&context, raft.raft_log.committed);
             }
+            self.node.read_index(context);
         }
         self.release_reads(effects);
     }
@@ -442,6 +465,10 @@ impl<E: Engine> Replica<E> {
         }
     }
 
+    /// Answers the commands of an applied batch, and advances `applied`.
+    ///
+    /// Invariant: raft learns of a configuration change before `applied` passes its entry, because
+    /// raft accepts the next change from then on.
     fn applied(&mut self, batch: AppliedBatch, effects: &mut Vec<Effect>) -> Result<(), Fatal> {
         for entry in &batch.entries {
             for (id, answer) in self.proposals.applied(entry) {

@@ -116,43 +116,43 @@ impl Proposals {
     }
 
     /// Returns the answers that follow from an applied entry.
+    ///
+    /// Invariant: a request is answered at most once, when it is removed from `stages`.
     pub fn applied(&mut self, entry: &AppliedEntry) -> Vec<(RequestId, Answer)> {
         let mut answers = Vec::new();
+        // 1. Deliver outcomes by request id. An index proves nothing: another leader may reuse it.
         for (id, outcome) in &entry.outcomes {
-            let id = &self.whose(id);
-            if self.stages.remove(id).is_some() {
+            if let Some((id, _)) = self.stages.remove_entry(&mutant!(
+                CompleteAnothersWaiter,
+                *id,
+                *self.stages.keys().min_by_key(|own| (*own != id, own.sequence)).unwrap_or(id)
+            )) {
                 let outcome = Outcome { index: entry.position.index, ..outcome.clone() };
-                answers.push((*id, Answer::Outcome(outcome)));
+                answers.push((id, Answer::Outcome(outcome)));
             }
         }
+        // 2. Refuse the proposals of other terms up to this index. They can never commit now.
         let later = self.proposed.split_off(&(entry.position.index + 1, 0));
         for ((_, term), requests) in std::mem::replace(&mut self.proposed, later) {
             if term == entry.position.term {
                 continue;
             }
-            for (place, id) in requests.into_iter().enumerate() {
-                if mutant!(AnswerByIndex)
-                    && let Some((_, outcome)) = entry.outcomes.get(place)
-                    && self.stages.remove(&id).is_some()
-                {
-                    answers.push((id, Answer::Outcome(outcome.clone())));
-                } else if self.stages.remove(&id).is_some() {
+            for id in requests {
+                if self.stages.remove(&id).is_some() {
                     let why = "another leader's entry replaced it";
-                    let rejected = Rejected::NotApplied(why.to_owned());
-                    answers.push((id, Answer::Rejected(rejected)));
+                    let answer = mutant!(
+                        AnswerByIndex,
+                        Answer::Rejected(Rejected::NotApplied(why.to_owned())),
+                        match entry.outcomes.first() {
+                            Some((_, outcome)) => Answer::Outcome(outcome.clone()),
+                            None => Answer::Rejected(Rejected::NotApplied(why.to_owned())),
+                        }
+                    );
+                    answers.push((id, answer));
                 }
             }
         }
         answers
-    }
-
-    /// Returns the request that gets the outcome of `id`: `id` itself, except in a seeded bug
-    /// (`mutant!`).
-    fn whose(&self, id: &RequestId) -> RequestId {
-        if mutant!(CompleteAnothersWaiter) && !self.stages.contains_key(id) {
-            return *self.stages.keys().min_by_key(|other| other.sequence).unwrap_or(id);
-        }
-        *id
     }
 
     /// Removes and returns the requests in entries up to `index`, which a snapshot replaced.
@@ -188,12 +188,11 @@ impl Proposals {
                 }
                 Some(Rejected::NotApplied("it was not proposed in time".to_owned()))
             }
-            Stage::Proposed if mutant!(PromiseNotApplied) => {
-                Some(Rejected::NotApplied("it was not confirmed in time".to_owned()))
+            Stage::Proposed => {
+                let why = "it was proposed but not confirmed in time; it may still take effect"
+                    .to_owned();
+                Some(mutant!(PromiseNotApplied, Rejected::Unknown(why), Rejected::NotApplied(why)))
             }
-            Stage::Proposed => Some(Rejected::Unknown(
-                "it was proposed but not confirmed in time; it may still take effect".to_owned(),
-            )),
         }
     }
 }

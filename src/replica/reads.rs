@@ -8,8 +8,6 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use raft::ReadOnlyOption;
-
 use crate::proto::RequestId;
 
 /// Maximum number of rounds in flight. There may be several, so that a read does not have to wait
@@ -18,12 +16,6 @@ const MAX_ROUNDS: usize = 8;
 
 /// Maximum number of waiting reads.
 const MAX_WAITING: usize = 1 << 17;
-
-/// Returns how raft confirms a round: by asking the other members. A leader lease would rely on the
-/// clock, and a clock may stand still.
-pub(super) fn confirmation() -> ReadOnlyOption {
-    if mutant!(LeaseBasedRead) { ReadOnlyOption::LeaseBased } else { ReadOnlyOption::Safe }
-}
 
 #[derive(Debug)]
 struct Round {
@@ -64,13 +56,12 @@ impl Reads {
             return false;
         }
         self.waiting += 1;
-        if mutant!(ReadJoinsOldRound)
-            && let Some(round) = self.rounds.back_mut()
-        {
-            round.reads.push(id);
-            return true;
-        }
-        self.queued.push(id);
+        mutant!(
+            ReadJoinsOldRound,
+            &mut self.queued,
+            self.rounds.back_mut().map_or(&mut self.queued, |round| &mut round.reads)
+        )
+        .push(id);
         true
     }
 
@@ -102,9 +93,8 @@ impl Reads {
     /// Removes and returns the reads that can be served now that `applied` is applied.
     pub fn release(&mut self, applied: u64) -> Vec<RequestId> {
         let mut ready = Vec::new();
-        let applied = if mutant!(ReadBeforeApplied) { u64::MAX } else { applied };
         while let Some(entry) = self.confirmed.first_entry()
-            && *entry.key() <= applied
+            && (*entry.key() <= applied || mutant!(ReadBeforeApplied))
         {
             ready.extend(entry.remove());
         }

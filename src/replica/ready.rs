@@ -19,33 +19,37 @@ pub(super) const MAX_APPEND_BYTES: usize = 1 << 20;
 
 impl<E: Engine> Replica<E> {
     /// Turns everything that raft has ready into effects.
+    ///
+    /// Invariants: a vote or a confirmation leaves only once the state that it reports is durable.
+    /// Every `Ready` is reported to raft as persisted in order, and only after its write.
     pub(super) fn pump(&mut self, effects: &mut Vec<Effect>) -> Result<(), Fatal> {
         while self.node.has_ready() {
             let mut ready = self.node.ready();
+            // 1. Record the confirmed ReadIndex rounds.
             for state in ready.take_read_states() {
                 self.reads.confirm(&state.request_ctx, state.index);
             }
+            // 2. Send the messages, or hold them back until the write is durable. Raft marks all
+            // messages of a `Ready` as "persisted" unless this member leads.
+            //
             // A sole voter becomes leader before its term is durable. After a crash it could lead
             // the same term again, and a learner that had already heard of it would receive
             // different entries in one term. So no message leaves before the term is durable.
-            // `committed_change` gives the reason for the second condition.
-            let mut messages = Vec::new();
+            // `committed_change` gives the reason for the last condition.
             let change = self.committed_change();
-            if self.persisting.durable().term < self.node.raft.term
-                || self.persisting.durable_commit() < change
-            {
-                messages = ready.take_messages();
-            }
-            for message in ready.take_messages() {
-                self.send(message, effects);
-            }
-            let number = ready.number();
-            for message in ready.take_persisted_messages() {
-                match may_leave_now(&message) {
-                    true => self.send(message, effects),
-                    false => messages.push(message),
+            let must_wait = (!ready.persisted_messages().is_empty()
+                && !mutant!(ConfirmBeforeDurable))
+                || self.persisting.durable().term < self.node.raft.term
+                || self.persisting.durable_commit() < change;
+            let mut messages = ready.take_messages();
+            messages.extend(ready.take_persisted_messages());
+            if !must_wait || (mutant!(VoteBeforeDurable) && self.node.raft.leader_id == 0) {
+                for message in std::mem::take(&mut messages) {
+                    self.send(message, effects);
                 }
             }
+            // 3. Update the log in memory, which raft reads as soon as it advances.
+            let number = ready.number();
             let committed = ready.take_committed_entries();
             let mut persist = Persist {
                 entries: ready.take_entries(),
@@ -62,6 +66,7 @@ impl<E: Engine> Replica<E> {
             }
             persist.hard_state = ready.hs().filter(|_| persist.sync).cloned();
             self.node.advance_append_async(ready);
+            // 4. Start the write, and hand the committed entries to the state machine.
             self.persist(persist, number, messages, effects);
             self.hand_out(committed, effects);
         }
@@ -87,6 +92,8 @@ impl<E: Engine> Replica<E> {
 
     /// Sends the log thread everything that must become durable. A new commit index alone is not
     /// worth a write: the leader sends it again, and at start it follows from the applied index.
+    ///
+    /// Invariant: `messages` leave only after this write and all earlier ones are durable.
     fn persist(
         &mut self,
         mut persist: Persist,
@@ -162,8 +169,12 @@ impl<E: Engine> Replica<E> {
 
     /// Completes the writes that are durable up to `number`: informs raft, and sends the messages
     /// that waited for them.
+    ///
+    /// Invariants: writes complete in the order in which they began. A leader counts itself towards
+    /// the quorum of an entry only from here on.
     pub(super) fn persisted(&mut self, number: u64, effects: &mut Vec<Effect>) {
         while let Some(write) = self.persisting.pop(number) {
+            // 1. Inform the log and raft, which may commit entries now.
             if let Some(last) = &write.last {
                 self.node.mut_store().persisted(last);
             }
@@ -174,9 +185,11 @@ impl<E: Engine> Replica<E> {
                 let log = &mut self.node.raft.raft_log;
                 log.commit_to(log.persisted);
             }
+            // 2. Replace the state machine, now that a restart would find the snapshot too.
             if let Some(position) = write.install {
                 effects.push(Effect::Restore(position));
             }
+            // 3. Send the messages that relied on this write.
             for message in write.messages {
                 self.send(message, effects);
             }
@@ -261,18 +274,6 @@ impl<E: Engine> Replica<E> {
         self.told = role;
         effects.push(Effect::Role(role));
         Ok(())
-    }
-}
-
-/// Returns whether a message may leave before the state that it relies on is durable. That is never
-/// so, except in a seeded bug (`mutant!`).
-fn may_leave_now(message: &Message) -> bool {
-    match message.get_msg_type() {
-        MessageType::MsgRequestVote | MessageType::MsgRequestVoteResponse => {
-            mutant!(VoteBeforeDurable)
-        }
-        MessageType::MsgAppendResponse => mutant!(ConfirmBeforeDurable),
-        _ => false,
     }
 }
 

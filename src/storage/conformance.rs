@@ -11,7 +11,7 @@ use proptest::{collection::vec, prelude::*};
 use tempfile::TempDir;
 
 use super::{
-    Batch, BatchOp, Engine, Family, KeyRange, Pair, Reader, keys,
+    Batch, BatchOp, Engine, Family, KeyBounds, Pair, Reader, keys,
     memory::MemoryEngine,
     rocks::{Budget, Kind, RocksEngine, tests::crashed},
 };
@@ -139,14 +139,14 @@ fn get(reader: &impl Reader, family: Family, key: &str) -> Option<Bytes> {
 }
 
 /// Returns the pairs of a range, after checking that all ways to read them agree.
-fn pairs(reader: &impl Reader, family: Family, range: KeyRange) -> Vec<Pair> {
+fn pairs(reader: &impl Reader, family: Family, range: KeyBounds) -> Vec<Pair> {
     let pairs: Vec<Pair> = reader.scan(family, range.clone()).map(Result::unwrap).collect();
     assert_eq!(first_pairs(reader, family, range, usize::MAX), pairs);
     pairs
 }
 
 /// Returns at most `most` pairs of a range, as `visit` passes them.
-fn first_pairs(reader: &impl Reader, family: Family, range: KeyRange, most: usize) -> Vec<Pair> {
+fn first_pairs(reader: &impl Reader, family: Family, range: KeyBounds, most: usize) -> Vec<Pair> {
     let mut pairs = Vec::new();
     let mut show = |key: &[u8], value: &[u8]| {
         pairs.push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
@@ -156,13 +156,13 @@ fn first_pairs(reader: &impl Reader, family: Family, range: KeyRange, most: usiz
     pairs
 }
 
-fn scanned(reader: &impl Reader, family: Family, range: KeyRange) -> String {
+fn scanned(reader: &impl Reader, family: Family, range: KeyBounds) -> String {
     let pairs = pairs(reader, family, range);
     let keys: Vec<_> = pairs.iter().map(|(key, _)| key.escape_ascii().to_string()).collect();
     keys.join(" ")
 }
 
-const EVERYTHING: KeyRange = (Bound::Unbounded, Bound::Unbounded);
+const EVERYTHING: KeyBounds = (Bound::Unbounded, Bound::Unbounded);
 
 fn a_put_is_read_back_and_a_delete_removes_it<S: Subject>() {
     let subject = S::create();
@@ -335,7 +335,7 @@ fn scan_bounds_hold<S: Subject>() {
 }
 
 /// Returns the closed range from the first to the last of some escaped keys.
-fn range_of(keys: &str) -> KeyRange {
+fn range_of(keys: &str) -> KeyBounds {
     let unescaped = |key: Option<&str>| Bytes::from(key.unwrap().replace(r"\x00", "\0"));
     let first = unescaped(keys.split(' ').next());
     let last = unescaped(keys.split(' ').next_back());
@@ -494,7 +494,7 @@ fn a_memory_checkpoint_is_durable_and_independent() {
 #[derive(Debug, Clone)]
 enum Step {
     Write(Batch, bool),
-    Scan(Family, KeyRange),
+    Scan(Family, KeyBounds),
     Restart,
 }
 

@@ -71,8 +71,10 @@ impl Limit {
     /// Raises the floor as far as durability and readers allow.
     fn raise(&self, floor: &AtomicU64) {
         let oldest = self.read.keys().next().copied().unwrap_or(u64::MAX);
-        let known = if mutant!(ForgetBeforeDurable) { self.written } else { self.durable };
-        floor.fetch_max(known.min(oldest), Ordering::AcqRel);
+        floor.fetch_max(
+            mutant!(ForgetBeforeDurable, self.durable, self.written).min(oldest),
+            Ordering::AcqRel,
+        );
     }
 }
 
@@ -166,17 +168,15 @@ impl Drop for HistoryPin {
 /// Returns whether an entry of the state database may be removed at the floor of its family. Keeps
 /// malformed entries, so that a reader reports them.
 pub(super) fn is_forgotten(family: Family, key: &[u8], value: &[u8], floor: u64) -> bool {
-    let of_changes = floor.saturating_add(u64::from(mutant!(CompactionDropsEvent)));
-    let floor = floor.saturating_add(u64::from(mutant!(ForgetWhatIsNeeded)));
     match family {
         // The change at the compaction revision itself may still be watched.
-        Family::Changes => {
-            keys::change_revision(key).is_ok_and(|(revision, _)| revision < of_changes)
-        }
-        Family::Deleted => {
-            Tombstone::decode(value).is_ok_and(|tombstone| tombstone.revision <= floor)
-        }
-        Family::History => keys::history_revision(key).is_some_and(|revision| revision <= floor),
+        Family::Changes => keys::change_revision(key)
+            .is_ok_and(|(revision, _)| revision < mutant!(CompactionDropsEvent, floor, floor + 1)),
+        Family::Deleted => Tombstone::decode(value).is_ok_and(|tombstone| {
+            tombstone.revision <= mutant!(ForgetWhatIsNeeded, floor, floor + 1)
+        }),
+        Family::History => keys::history_revision(key)
+            .is_some_and(|revision| revision <= mutant!(ForgetWhatIsNeeded, floor, floor + 1)),
         _ => false,
     }
 }

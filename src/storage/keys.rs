@@ -8,7 +8,7 @@ use std::ops::{Bound, Range};
 
 use bytes::Bytes;
 
-use super::KeyRange;
+use super::KeyBounds;
 use crate::error::Fatal;
 
 /// Format version of the raft database, and of the file `watermark-log` beside it, that this
@@ -117,7 +117,7 @@ pub fn change(revision: u64, sub: u32) -> [u8; REVISION_BYTES] {
 }
 
 /// `changes`: returns the range of all changes of one revision.
-pub fn changes_at(revision: u64) -> KeyRange {
+pub fn changes_at(revision: u64) -> KeyBounds {
     let last = Bytes::copy_from_slice(&change(revision, u32::MAX));
     (Bound::Included(Bytes::copy_from_slice(&change(revision, 0))), Bound::Included(last))
 }
@@ -137,7 +137,7 @@ pub fn pointed(revision: u64, sub: u32) -> Vec<u8> {
 }
 
 /// `meta`: returns the range of all [`pointed`] keys for changes of these revisions.
-pub fn pointed_in(revisions: Range<u64>) -> KeyRange {
+pub fn pointed_in(revisions: Range<u64>) -> KeyBounds {
     let first = |revision| Bytes::from(pointed(revision, 0));
     (Bound::Included(first(revisions.start)), Bound::Excluded(first(revisions.end)))
 }
@@ -151,7 +151,7 @@ pub fn pointed_place(key: &[u8]) -> Result<(u64, u32), Fatal> {
 }
 
 /// `meta`: returns the range of [`AUTH`], all users and all roles.
-pub fn auth_records() -> KeyRange {
+pub fn auth_records() -> KeyBounds {
     // The first key after all with the prefix `auth/`.
     (Bound::Included(Bytes::from_static(AUTH)), Bound::Excluded(Bytes::from_static(b"auth0")))
 }
@@ -210,7 +210,7 @@ pub fn lease_key(id: i64, key: &[u8]) -> Vec<u8> {
 }
 
 /// `lease_keys`: returns the range of all keys attached to one lease.
-pub fn lease_keys(id: i64) -> KeyRange {
+pub fn lease_keys(id: i64) -> KeyBounds {
     let upper = id
         .checked_add(1)
         .map_or(Bound::Unbounded, |next| Bound::Excluded(Bytes::copy_from_slice(&lease(next))));

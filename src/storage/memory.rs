@@ -7,7 +7,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::{
-    Batch, BatchOp, Engine, Family, Floor, KeyRange, Pair, Reader, floor::is_forgotten, half_open,
+    Batch, BatchOp, Engine, Family, Floor, KeyBounds, Pair, Reader, floor::is_forgotten, half_open,
 };
 use crate::error::Fatal;
 
@@ -96,7 +96,7 @@ impl Families {
         self.0.get(&family)?.get(key).cloned()
     }
 
-    fn scan(&self, family: Family, range: KeyRange) -> Scan {
+    fn scan(&self, family: Family, range: KeyBounds) -> Scan {
         let (from, to) = half_open(range);
         let map = self.0.get(&family).cloned().unwrap_or_default();
         Scan { map, from: Bound::Included(from), to }
@@ -208,14 +208,14 @@ impl Reader for MemoryEngine {
     fn scan(
         &self,
         family: Family,
-        range: KeyRange,
+        range: KeyBounds,
     ) -> Box<dyn Iterator<Item = Result<Pair, Fatal>> + Send + '_> {
         let mut inner = self.inner.lock();
         *inner.scans.entry(family).or_default() += 1;
         Box::new(inner.live.scan(family, range))
     }
 
-    fn count(&self, family: Family, range: KeyRange) -> Result<u64, Fatal> {
+    fn count(&self, family: Family, range: KeyBounds) -> Result<u64, Fatal> {
         Ok(self.inner.lock().live.scan(family, range).count() as u64)
     }
 }
@@ -276,12 +276,12 @@ impl Reader for MemoryFrozen {
     fn scan(
         &self,
         family: Family,
-        range: KeyRange,
+        range: KeyBounds,
     ) -> Box<dyn Iterator<Item = Result<Pair, Fatal>> + Send + '_> {
         Box::new(self.0.scan(family, range))
     }
 
-    fn count(&self, family: Family, range: KeyRange) -> Result<u64, Fatal> {
+    fn count(&self, family: Family, range: KeyBounds) -> Result<u64, Fatal> {
         Ok(self.0.scan(family, range).count() as u64)
     }
 }

@@ -149,11 +149,11 @@ pub type Pair = (Bytes, Bytes);
 pub type Show<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>;
 
 /// Lower and upper bound of a scan.
-pub type KeyRange = (Bound<Bytes>, Bound<Bytes>);
+pub type KeyBounds = (Bound<Bytes>, Bound<Bytes>);
 
 /// Converts a range to its first key and its exclusive end, which is `None` if the range is open
 /// above.
-fn half_open((lower, upper): KeyRange) -> (Bytes, Option<Bytes>) {
+fn half_open((lower, upper): KeyBounds) -> (Bytes, Option<Bytes>) {
     let from = match lower {
         Bound::Unbounded => Bytes::new(),
         Bound::Included(key) => key,
@@ -210,7 +210,7 @@ pub trait Reader {
     fn scan(
         &self,
         family: Family,
-        range: KeyRange,
+        range: KeyBounds,
     ) -> Box<dyn Iterator<Item = Result<Pair, Fatal>> + Send + '_>;
 
     /// Passes the pairs of a range to `show` without copying them, ascending by key, until it
@@ -218,7 +218,7 @@ pub trait Reader {
     ///
     /// # Errors
     /// When the disk refuses the read.
-    fn visit(&self, family: Family, range: KeyRange, show: Show<'_>) -> Result<(), Fatal> {
+    fn visit(&self, family: Family, range: KeyBounds, show: Show<'_>) -> Result<(), Fatal> {
         show_all(self.scan(family, range), show)
     }
 
@@ -239,7 +239,7 @@ pub trait Reader {
     fn scan_stored(
         &self,
         family: Family,
-        range: KeyRange,
+        range: KeyBounds,
     ) -> Box<dyn Iterator<Item = Result<Pair, Fatal>> + Send + '_> {
         self.scan(family, range)
     }
@@ -248,7 +248,7 @@ pub trait Reader {
     ///
     /// # Errors
     /// As [`Reader::visit`].
-    fn visit_stored(&self, family: Family, range: KeyRange, show: Show<'_>) -> Result<(), Fatal> {
+    fn visit_stored(&self, family: Family, range: KeyBounds, show: Show<'_>) -> Result<(), Fatal> {
         self.visit(family, range, show)
     }
 
@@ -264,7 +264,7 @@ pub trait Reader {
     ///
     /// # Errors
     /// When the disk refuses the read.
-    fn count(&self, family: Family, range: KeyRange) -> Result<u64, Fatal>;
+    fn count(&self, family: Family, range: KeyBounds) -> Result<u64, Fatal>;
 }
 
 /// One database. Cheap to clone; clones share the same database.

@@ -4,7 +4,7 @@ use std::{cmp::Ordering, collections::BTreeMap, iter, iter::Peekable, ops::Bound
 
 use bytes::Bytes;
 
-use super::{Batch, BatchOp, Family, KeyRange, Pair, Reader, Show, half_open, show_all};
+use super::{Batch, BatchOp, Family, KeyBounds, Pair, Reader, Show, half_open, show_all};
 use crate::error::Fatal;
 
 /// Uncommitted batch over a reader. Reads return what the reader will return once the batch is
@@ -140,7 +140,7 @@ impl<R: Reader> Reader for Pending<'_, R> {
     fn scan(
         &self,
         family: Family,
-        range: KeyRange,
+        range: KeyBounds,
     ) -> Box<dyn Iterator<Item = Result<Pair, Fatal>> + Send + '_> {
         self.over(family, range.clone(), self.base.scan(family, range))
     }
@@ -156,12 +156,12 @@ impl<R: Reader> Reader for Pending<'_, R> {
     fn scan_stored(
         &self,
         family: Family,
-        range: KeyRange,
+        range: KeyBounds,
     ) -> Box<dyn Iterator<Item = Result<Pair, Fatal>> + Send + '_> {
         self.over(family, range.clone(), self.base.scan_stored(family, range))
     }
 
-    fn visit_stored(&self, family: Family, range: KeyRange, show: Show<'_>) -> Result<(), Fatal> {
+    fn visit_stored(&self, family: Family, range: KeyBounds, show: Show<'_>) -> Result<(), Fatal> {
         show_all(self.scan_stored(family, range), show)
     }
 
@@ -170,7 +170,7 @@ impl<R: Reader> Reader for Pending<'_, R> {
         self.base.resolve(family, key, row)
     }
 
-    fn count(&self, family: Family, range: KeyRange) -> Result<u64, Fatal> {
+    fn count(&self, family: Family, range: KeyBounds) -> Result<u64, Fatal> {
         if self.overlays.contains_key(&family) {
             self.scan_stored(family, range).try_fold(0, |count, pair| pair.map(|_| count + 1))
         } else {
@@ -183,7 +183,7 @@ type Pairs<'a> = Box<dyn Iterator<Item = Result<Pair, Fatal>> + Send + 'a>;
 
 impl<R> Pending<'_, R> {
     /// Merges the batch with the pairs `below` of a range.
-    fn over<'a>(&'a self, family: Family, range: KeyRange, below: Pairs<'a>) -> Pairs<'a> {
+    fn over<'a>(&'a self, family: Family, range: KeyBounds, below: Pairs<'a>) -> Pairs<'a> {
         let Some(overlay) = self.overlays.get(&family) else { return below };
         let (from, to) = half_open(range);
         if to.as_ref().is_some_and(|to| *to <= from) {
@@ -255,7 +255,7 @@ mod tests {
         vec(op, 0..12).prop_map(|ops| Batch { ops })
     }
 
-    fn any_range() -> impl Strategy<Value = KeyRange> {
+    fn any_range() -> impl Strategy<Value = KeyBounds> {
         let bound = || {
             prop_oneof![
                 Just(Bound::Unbounded),

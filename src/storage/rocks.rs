@@ -35,7 +35,7 @@ use rocksdb::{
 };
 
 use super::{
-    Batch, BatchOp, Engine, Family, Floor, KeyRange, Pair, RAFT_FAMILIES, Reader, STATE_FAMILIES,
+    Batch, BatchOp, Engine, Family, Floor, KeyBounds, Pair, RAFT_FAMILIES, Reader, STATE_FAMILIES,
     Show, keys, removal,
 };
 use crate::error::Fatal;
@@ -331,7 +331,7 @@ impl RocksEngine {
     fn rows<'a>(
         &'a self,
         family: Family,
-        range: KeyRange,
+        range: KeyBounds,
         snapshot: Option<&'a Snapshot<'a>>,
         values: Values,
     ) -> Option<Rows<'a>> {
@@ -342,7 +342,7 @@ impl RocksEngine {
     fn pairs<'a>(
         &'a self,
         family: Family,
-        range: KeyRange,
+        range: KeyBounds,
         snapshot: Option<&'a Snapshot<'a>>,
     ) -> Box<dyn Iterator<Item = Result<Pair, Fatal>> + Send + 'a> {
         let pairs = Pairs::new(self.rows(family, range, snapshot, Values::Read));
@@ -353,7 +353,7 @@ impl RocksEngine {
     fn count_rows<'a>(
         &'a self,
         family: Family,
-        range: KeyRange,
+        range: KeyBounds,
         snapshot: Option<&'a Snapshot<'a>>,
     ) -> Result<u64, Fatal> {
         let rows = self.rows(family, range, snapshot, Values::Left);
@@ -419,12 +419,12 @@ impl Reader for RocksEngine {
     fn scan(
         &self,
         family: Family,
-        range: KeyRange,
+        range: KeyBounds,
     ) -> Box<dyn Iterator<Item = Result<Pair, Fatal>> + Send + '_> {
         self.pairs(family, range, None)
     }
 
-    fn count(&self, family: Family, range: KeyRange) -> Result<u64, Fatal> {
+    fn count(&self, family: Family, range: KeyBounds) -> Result<u64, Fatal> {
         self.count_rows(family, range, None)
     }
 }
@@ -524,12 +524,12 @@ impl Reader for RocksFrozen<'_> {
     fn scan(
         &self,
         family: Family,
-        range: KeyRange,
+        range: KeyBounds,
     ) -> Box<dyn Iterator<Item = Result<Pair, Fatal>> + Send + '_> {
         self.engine.pairs(family, range, Some(&self.snapshot))
     }
 
-    fn visit(&self, family: Family, range: KeyRange, show: Show<'_>) -> Result<(), Fatal> {
+    fn visit(&self, family: Family, range: KeyBounds, show: Show<'_>) -> Result<(), Fatal> {
         let rows = self.engine.rows(family, range, Some(&self.snapshot), Values::Read);
         self.engine.walk(family, rows, |rows| match rows.row() {
             Some((key, value)) => show(key, value),
@@ -538,7 +538,7 @@ impl Reader for RocksFrozen<'_> {
         Ok(())
     }
 
-    fn count(&self, family: Family, range: KeyRange) -> Result<u64, Fatal> {
+    fn count(&self, family: Family, range: KeyBounds) -> Result<u64, Fatal> {
         self.engine.count_rows(family, range, Some(&self.snapshot))
     }
 }

@@ -153,10 +153,13 @@ impl Directory {
             return Verdict::Removed;
         }
         match find(&members, from_id) {
-            Some(member) if member.incarnation == 0 || member.incarnation == incarnation => {
+            Some(member)
+                if member.incarnation == 0
+                    || member.incarnation == incarnation
+                    || mutant!(AcceptWrongIncarnation) =>
+            {
                 Verdict::Known
             }
-            Some(_) if mutant!(AcceptWrongIncarnation) => Verdict::Known,
             Some(_) => Verdict::WrongIncarnation,
             None => Verdict::Unknown,
         }

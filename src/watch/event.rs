@@ -144,12 +144,8 @@ impl Event {
         let key = &self.key;
         let deleted = || PairRef { key, mod_revision: self.revision, ..PairRef::default() };
         let kv = self.record().map_or_else(deleted, |record| PairRef::new(key, record));
-        let previous = if mutant!(WrongPrevious) {
-            self.record().or(self.previous())
-        } else {
-            self.previous()
-        };
-        let previous = previous.filter(|_| with_prev);
+        let previous = mutant!(WrongPrevious, self.previous(), self.record().or(self.previous()))
+            .filter(|_| with_prev);
         (kv, previous.map(|record| PairRef::new(key, record)))
     }
 

@@ -348,10 +348,11 @@ impl Hub {
     ) -> Option<u64> {
         let stream = self.streams.get_mut(&id.stream)?;
         if !stream.has_room(self.queued_bytes, &self.options) {
-            if mutant!(ParkSkipsEvents) {
-                return events.last().map(|event| event.revision + 1);
-            }
-            return events.first().map(|event| event.revision);
+            return mutant!(
+                ParkSkipsEvents,
+                events.first().map(|event| event.revision),
+                events.last().map(|event| event.revision + 1)
+            );
         }
         let watch = stream.watches.get_mut(&id.watch)?;
         watch.told_at = self.now;
@@ -437,12 +438,11 @@ impl Hub {
         while self.backlog.reads() < self.options.reads {
             let Some(start) = self.backlog.first().cloned() else { return };
             let (scope, next) = &start;
-            if mutant!(CompactionEndsWatch) && *next == self.compacted {
-                for id in self.backlog.take(scope, *next..next + 1) {
-                    self.end_compacted(id, effects);
-                }
-            } else if *next < self.compacted {
-                for id in self.backlog.take(scope, *next..self.compacted) {
+            if *next < self.compacted + u64::from(mutant!(CompactionEndsWatch)) {
+                for id in self
+                    .backlog
+                    .take(scope, *next..mutant!(CompactionEndsWatch, self.compacted, next + 1))
+                {
                     self.end_compacted(id, effects);
                 }
             } else {

@@ -2,6 +2,8 @@
 
 use bytes::Bytes;
 
+pub(super) use crate::proto::{End, KeyRange};
+
 /// Parameters of a watch, as in etcd's `WatchCreateRequest`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Spec {
@@ -25,13 +27,7 @@ pub struct Spec {
 impl Spec {
     /// Returns the watched keys, or `None` if the range is empty.
     pub(super) fn range(&self) -> Option<KeyRange> {
-        let key = self.key.clone();
-        match &self.range_end[..] {
-            [] => Some(KeyRange::Key(key)),
-            [0] => Some(KeyRange::Range(key, End::Never)),
-            end if end <= &key[..] => None,
-            _ => Some(KeyRange::Range(key, End::Before(self.range_end.clone()))),
-        }
+        KeyRange::from_etcd(&self.key, &self.range_end)
     }
 
     /// Returns whether the watch wants deletions or, if `is_delete` is false, puts.
@@ -42,31 +38,6 @@ impl Spec {
     /// Returns the bytes of keys that the watch keeps in memory.
     pub(super) fn bytes(&self) -> usize {
         self.key.len() + self.range_end.len()
-    }
-}
-
-/// The keys of a watch.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum KeyRange {
-    Key(Bytes),
-    /// The first key, and the end of the range.
-    Range(Bytes, End),
-}
-
-/// Where a range ends. Later ends are greater.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum End {
-    Before(Bytes),
-    Never,
-}
-
-impl End {
-    /// Returns whether the range ends after this key.
-    pub fn is_after(&self, key: &[u8]) -> bool {
-        match self {
-            Self::Before(end) => key < &end[..],
-            Self::Never => true,
-        }
     }
 }
 

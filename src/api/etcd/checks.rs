@@ -3,20 +3,17 @@
 //! The state machine does not rely on these checks. A request refused here costs the cluster
 //! nothing, and gets the same error as from etcd.
 
-use std::{collections::BTreeSet, ops::Bound};
-
-use bytes::Bytes;
 use prost::Message;
 
 use super::status::Error;
-use crate::proto::etcdserverpb::{
-    DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
-    range_request::{SortOrder, SortTarget},
-    request_op::Request,
+use crate::{
+    machine::txn::check_duplicates,
+    proto::etcdserverpb::{
+        DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+        range_request::{SortOrder, SortTarget},
+        request_op::Request,
+    },
 };
-
-/// `range_end` that stands for the end of the key space.
-const TO_THE_END: &[u8] = b"\0";
 
 /// Checks that a write request has at most `max_request_bytes` bytes.
 pub(super) fn size(request: &impl Message, max_request_bytes: u64) -> Result<(), Error> {
@@ -52,18 +49,9 @@ pub(super) fn delete_range(request: &DeleteRangeRequest) -> Result<(), Error> {
 /// may run. `max_operations` limits the operations along any path.
 pub(super) fn txn(request: &TxnRequest, max_operations: usize) -> Result<(), Error> {
     operations(request, max_operations)?;
-    branch_writes(&request.success)?;
-    branch_writes(&request.failure)?;
-    Ok(())
-}
-
-/// Returns whether a transaction writes nothing in either branch.
-pub(super) fn is_read_only(request: &TxnRequest) -> bool {
-    every_operation(request, &|operation| match operation {
-        Request::RequestRange(_) => true,
-        Request::RequestTxn(nested) => is_read_only(nested),
-        Request::RequestPut(_) | Request::RequestDeleteRange(_) => false,
-    })
+    check_duplicates(&request.success)
+        .and_then(|()| check_duplicates(&request.failure))
+        .map_err(|_| Error::DuplicateKey)
 }
 
 /// Returns whether a single member may answer a transaction from its own state: it writes nothing,
@@ -101,79 +89,12 @@ fn operations(request: &TxnRequest, places: usize) -> Result<(), Error> {
     })
 }
 
-/// Keys that one branch of a transaction may write.
-#[derive(Default)]
-struct Writes {
-    puts: BTreeSet<Bytes>,
-    /// Ranges of deleted keys; none is empty.
-    deletes: Vec<(Bytes, Bound<Bytes>)>,
-}
-
-/// Returns the keys that a branch may write, including its nested transactions.
-///
-/// # Errors
-/// When the branch could put a key twice, or put a key that it deletes.
-fn branch_writes(operations: &[RequestOp]) -> Result<Writes, Error> {
-    let mut writes = Writes::default();
-    for RequestOp { request } in operations {
-        match request {
-            Some(Request::RequestPut(put)) => writes.put(put.key.clone())?,
-            Some(Request::RequestDeleteRange(delete)) => writes.delete(delete),
-            Some(Request::RequestTxn(nested)) => {
-                let mut either = branch_writes(&nested.success)?;
-                either.join(branch_writes(&nested.failure)?);
-                writes.add(either)?;
-            }
-            Some(Request::RequestRange(_)) | None => {}
-        }
-    }
-    let put_and_deleted = |(from, to): &(Bytes, Bound<Bytes>)| {
-        writes.puts.range((Bound::Included(from.clone()), to.clone())).next().is_some()
-    };
-    if writes.deletes.iter().any(put_and_deleted) {
-        return Err(Error::DuplicateKey);
-    }
-    Ok(writes)
-}
-
-impl Writes {
-    fn put(&mut self, key: Bytes) -> Result<(), Error> {
-        if self.puts.insert(key) { Ok(()) } else { Err(Error::DuplicateKey) }
-    }
-
-    fn delete(&mut self, request: &DeleteRangeRequest) {
-        let from = request.key.clone();
-        let to = match request.range_end.as_ref() {
-            b"" => Bound::Included(from.clone()),
-            TO_THE_END => Bound::Unbounded,
-            end if end <= from.as_ref() => return,
-            _ => Bound::Excluded(request.range_end.clone()),
-        };
-        self.deletes.push((from, to));
-    }
-
-    /// Adds writes that happen in the same branch.
-    fn add(&mut self, mut other: Self) -> Result<(), Error> {
-        // The smaller set is merged into the larger one, which bounds the work by the nesting
-        // depth.
-        if other.puts.len() > self.puts.len() {
-            std::mem::swap(&mut self.puts, &mut other.puts);
-        }
-        self.deletes.append(&mut other.deletes);
-        other.puts.into_iter().try_for_each(|key| self.put(key))
-    }
-
-    /// Adds writes of the alternative branch, which may write the same keys.
-    fn join(&mut self, mut other: Self) {
-        self.deletes.append(&mut other.deletes);
-        self.puts.append(&mut other.puts);
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
+
     use super::*;
-    use crate::proto::etcdserverpb::Compare;
+    use crate::{machine::txn::has_write, proto::etcdserverpb::Compare};
 
     fn txn(request: &TxnRequest) -> Result<(), Error> {
         super::txn(request, 128)
@@ -332,11 +253,11 @@ mod tests {
             ..RangeRequest::default()
         }));
         let reads = all(vec![get("a"), nested(all(vec![local.clone()]))]);
-        assert!(is_read_only(&reads) && !is_serializable(&reads));
+        assert!(!has_write(&reads) && !is_serializable(&reads));
         let local = all(vec![local.clone(), nested(either(vec![], vec![local]))]);
-        assert!(is_read_only(&local) && is_serializable(&local));
-        assert!(!is_read_only(&either(vec![], vec![put_of("k")])));
-        assert!(!is_read_only(&all(vec![nested(all(vec![delete_of("k", "")]))])));
-        assert!(is_read_only(&all(vec![])) && is_serializable(&all(vec![])));
+        assert!(!has_write(&local) && is_serializable(&local));
+        assert!(has_write(&either(vec![], vec![put_of("k")])));
+        assert!(has_write(&all(vec![nested(all(vec![delete_of("k", "")]))])));
+        assert!(!has_write(&all(vec![])) && is_serializable(&all(vec![])));
     }
 }

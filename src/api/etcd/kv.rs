@@ -18,7 +18,7 @@ use crate::{
         auth::Requester,
         reads::{AnswerMemory, NoRoom, ReadThread},
     },
-    machine::{EncodedRange, View},
+    machine::{EncodedRange, View, txn::has_write},
     proto::{
         Compact,
         command::Op,
@@ -157,7 +157,7 @@ impl Etcd {
 
     async fn txn(&self, request: TxnRequest) -> Result<Response, Status> {
         checks::txn(&request, self.shared.limits.max_txn_ops)?;
-        if checks::is_read_only(&request) {
+        if !has_write(&request) {
             return self.read_txn(request).await;
         }
         self.check_size(&request)?;

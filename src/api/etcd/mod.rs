@@ -32,9 +32,8 @@ use axum::{body::Body, extract::Request, http::HeaderMap, response::Response};
 use futures_util::{StreamExt as _, stream};
 use http_body_util::{BodyExt as _, BodyStream, StreamBody};
 use prost::Message;
-use slog::{Logger, crit};
+use slog::Logger;
 use tokio::{runtime, sync::Semaphore};
-use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status, codegen::Service as _, service::Routes};
 
 pub use super::etcd::maintenance::ETCD_VERSION;
@@ -43,7 +42,7 @@ use super::{
     Limits,
     auth::{Credentials, Denials, Identities, ReadGrant, Requester, Unidentified},
     etcd::{kv::Kv, request_body::Bodies, status::Error},
-    reads::{AnswerMemory, NoRoom, ReadSlot, Reads},
+    reads::{AnswerMemory, NoRoom, ReadSlot, Reads, stop_node},
 };
 use crate::{
     error::{Fatal, Rejected},
@@ -214,18 +213,7 @@ impl Etcd {
         slot: ReadSlot,
         read: impl FnOnce() -> Result<T, Fatal> + Send + 'static,
     ) -> Result<T, Status> {
-        let abandoned = CancellationToken::new();
-        let _caller = abandoned.clone().drop_guard();
-        let scanned = tokio::task::spawn_blocking(move || {
-            let _slot = slot;
-            // The caller is gone. The read is skipped, because blocking threads may be scarce.
-            (!abandoned.is_cancelled()).then(read)
-        });
-        match scanned.await {
-            Ok(Some(read)) => self.sound(read),
-            // When the runtime stops, it drops tasks that have not begun.
-            Ok(None) | Err(_) => Err(Error::Stopped.into()),
-        }
+        self.sound(slot.run(read).await.ok_or(Error::Stopped)?)
     }
 
     /// Reserves memory to keep a response until it is sent, if it needs any.
@@ -245,9 +233,7 @@ impl Etcd {
     /// Returns the result of a read. If the disk failed, stops the node.
     fn sound<T>(&self, read: Result<T, Fatal>) -> Result<T, Status> {
         read.map_err(|fatal| {
-            crit!(self.shared.logger, "a read of the state database failed, stopping";
-                "error" => %fatal);
-            self.handle().fail(fatal);
+            stop_node(self.handle(), &self.shared.logger, fatal);
             Error::Stopped.into()
         })
     }

@@ -27,9 +27,12 @@ use super::{
 use crate::{
     api::auth::Credentials,
     node::{WatchControl, WatchNotices},
-    proto::etcdserverpb::{
-        WatchCancelRequest, WatchCreateRequest, WatchRequest, WatchResponse,
-        watch_create_request::FilterType, watch_request::RequestUnion,
+    proto::{
+        KeyRange,
+        etcdserverpb::{
+            WatchCancelRequest, WatchCreateRequest, WatchRequest, WatchResponse,
+            watch_create_request::FilterType, watch_request::RequestUnion,
+        },
     },
     watch::{Events, Notice, Refusal, Spec},
 };
@@ -347,7 +350,7 @@ fn spec(create: &WatchCreateRequest, start_revision: u64) -> Spec {
 
 /// Returns whether the range can contain a key.
 fn is_watchable(Spec { key, range_end, .. }: &Spec) -> bool {
-    matches!(range_end.as_ref(), b"" | b"\0") || key < range_end
+    KeyRange::from_etcd(key, range_end).is_some()
 }
 
 /// Options of a watch.

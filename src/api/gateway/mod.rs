@@ -22,7 +22,7 @@ use axum::{
 pub(super) use super::gateway::routes::Route;
 use tonic::Status;
 
-use super::{ACCEL_BUFFERING, Limits, UNBUFFERED, etcd, gate::Routed, http::BodyReader};
+use super::{ACCEL_BUFFERING, Limits, Routed, UNBUFFERED, etcd, http::BodyReader};
 use crate::net::identity::TlsIdentity;
 
 /// Maximum overhead of a request around its keys and values, in bytes.

@@ -1,13 +1,7 @@
 //! Handles GET, HEAD, PUT and DELETE of keys, and DELETE of prefixes.
 
-use std::{
-    convert::Infallible,
-    pin::Pin,
-    task::{Context, Poll},
-};
-
 use axum::{
-    body::{Body, HttpBody},
+    body::Body,
     http::{
         HeaderName, HeaderValue, StatusCode,
         header::{CONTENT_RANGE, CONTENT_TYPE, ETAG, X_CONTENT_TYPE_OPTIONS},
@@ -16,16 +10,16 @@ use axum::{
     response::Response,
 };
 use bytes::Bytes;
-use hyper::body::Frame;
 use serde::Serialize;
 
 use super::{
     Api,
     conditions::{Conditions, Verdict},
-    habits, keeping, leases,
-    listing::{self, prefix_range},
+    habits, keeping, leases, listing,
     options::{Consistency, Options},
+    prefix::prefix_range,
     refusal::{Refusal, etag, json},
+    response::{REVISION, bodiless},
     watching,
 };
 use crate::{
@@ -41,8 +35,6 @@ use crate::{
     storage::rocks::RocksEngine,
 };
 
-/// Revision of a write, or revision of the state that a response shows.
-pub(super) const REVISION: HeaderName = HeaderName::from_static("x-metastore-revision");
 /// Revision at which the key was created.
 const CREATE_REVISION: HeaderName = HeaderName::from_static("x-metastore-create-revision");
 /// Revision of the key's last change.
@@ -323,32 +315,5 @@ fn describe(response: &mut Response, record: &KeyRecord) {
     headers.insert(VERSION, HeaderValue::from(record.version));
     if record.lease != 0 {
         headers.insert(LEASE, HeaderValue::from(record.lease));
-    }
-}
-
-/// Returns a response with a status that has no body. It has no Content-Length either: a 204 must
-/// not have one, and in a 304 it would be the length of the value.
-pub(super) fn bodiless(status: StatusCode) -> Response {
-    let mut response = Response::new(Body::new(NoBody));
-    *response.status_mut() = status;
-    response
-}
-
-/// Body that ends at once without a length. An empty body would set a Content-Length of zero.
-struct NoBody;
-
-impl HttpBody for NoBody {
-    type Data = Bytes;
-    type Error = Infallible;
-
-    fn poll_frame(
-        self: Pin<&mut Self>,
-        _: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        Poll::Ready(None)
-    }
-
-    fn is_end_stream(&self) -> bool {
-        true
     }
 }

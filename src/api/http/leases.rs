@@ -8,11 +8,10 @@ use axum::{
 use serde::{Deserialize, Deserializer, Serialize, de::Error as _};
 
 use super::{
-    Api,
-    keys::bodiless,
-    options,
+    Api, options,
     pair::Key,
     refusal::{Refusal, from_json, json},
+    response::bodiless,
 };
 use crate::{
     machine::Right,

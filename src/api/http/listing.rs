@@ -32,10 +32,11 @@ use tokio::{
 
 use super::{
     Api, RouteLabel,
-    keys::REVISION,
     options::{Consistency, Options},
     pair::JsonPair,
+    prefix::prefix_range,
     refusal::Refusal,
+    response::{JSON_LINES, REVISION},
 };
 use crate::{
     api::reads::StreamSlot,
@@ -45,9 +46,6 @@ use crate::{
     proto::{Refused, etcdserverpb::RangeRequest},
     storage::rocks::RocksEngine,
 };
-
-/// Content type of a stream of JSON lines.
-pub(super) const JSON_LINES: HeaderValue = HeaderValue::from_static("application/x-ndjson");
 
 /// Size of a chunk in bytes.
 const CHUNK_BYTES: usize = 64 << 10;
@@ -123,21 +121,6 @@ impl Listing {
         };
         format!("/{prefix}?list&limit={limit}&from={from}&revision={revision}{keys_only}{stale}")
     }
-}
-
-/// Returns the range of the keys with this prefix: the first key, and the end in etcd's `range_end`
-/// convention.
-pub(super) fn prefix_range(prefix: &Bytes) -> (Bytes, Bytes) {
-    const ZERO: Bytes = Bytes::from_static(&[0]);
-    if prefix.is_empty() {
-        return (ZERO, ZERO);
-    }
-    let Some(at) = prefix.iter().rposition(|byte| *byte != u8::MAX) else {
-        return (prefix.clone(), ZERO);
-    };
-    let mut end = prefix[..=at].to_vec();
-    end[at] += 1;
-    (prefix.clone(), end.into())
 }
 
 /// Answers a request with `?list`.
@@ -461,23 +444,6 @@ mod tests {
         let mut options = Options::parse(Some(query)).expect("well-formed");
         assert_eq!(options.flag("list"), Ok(true));
         Listing::parse(prefix.into(), options).map_err(|refusal| refusal.code())
-    }
-
-    #[test]
-    fn a_prefix_ends_before_the_next_one() {
-        for (prefix, first, end) in [
-            (&b""[..], &b"\0"[..], &b"\0"[..]),
-            (b"a", b"a", b"b"),
-            (b"a/", b"a/", b"a0"),
-            (b"a\xff", b"a\xff", b"b"),
-            (b"a\xff\xff", b"a\xff\xff", b"b"),
-            (b"\xfe\xff", b"\xfe\xff", b"\xff"),
-            (b"\xff\xff", b"\xff\xff", b"\0"),
-            (b"\0", b"\0", b"\x01"),
-        ] {
-            let range = prefix_range(&Bytes::from_static(prefix));
-            assert_eq!(range, (first.into(), end.into()), "{}", prefix.escape_ascii());
-        }
     }
 
     #[test]

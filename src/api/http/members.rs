@@ -9,10 +9,9 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Api,
-    keys::bodiless,
-    options,
+    Api, options,
     refusal::{Refusal, from_json, json},
+    response::bodiless,
     target::member_id,
 };
 use crate::{

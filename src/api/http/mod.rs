@@ -12,7 +12,9 @@ mod operations;
 mod options;
 mod pages;
 mod pair;
+mod prefix;
 mod refusal;
+mod response;
 mod scrape;
 mod target;
 mod txn;
@@ -27,15 +29,14 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use bytes::Bytes;
-use slog::{Logger, crit};
+use slog::Logger;
 use tokio::sync::Semaphore;
 
 use super::{
-    Limits,
+    Limits, Routed,
     auth::{Credentials, Denials, Identities, ReadGrant, Requester},
-    gate::Routed,
     http::target::{Needs, Target},
-    reads::{AnswerMemory, NoRoom, ReadSlot, Reads},
+    reads::{AnswerMemory, NoRoom, ReadSlot, Reads, stop_node},
 };
 use crate::{
     error::Fatal,
@@ -174,14 +175,9 @@ impl Api {
         slot: ReadSlot,
         read: impl FnOnce() -> Result<T, Fatal> + Send + 'static,
     ) -> Result<T, Refusal> {
-        let reading = tokio::task::spawn_blocking(move || {
-            // Held by the read itself, not by the request, which the client may abandon.
-            let _slot = slot;
-            read()
-        });
-        reading
+        slot.run(read)
             .await
-            .map_err(|_| Refusal::unavailable("the node is stopping; ask another member"))?
+            .ok_or_else(|| Refusal::unavailable("the node is stopping; ask another member"))?
             .map_err(|fatal| self.fail(fatal))
     }
 
@@ -206,12 +202,11 @@ impl Api {
 
     /// Handles a failed local read: the node can no longer be trusted and stops.
     fn fail(&self, fatal: Fatal) -> Refusal {
-        crit!(self.logger, "a read of the state database failed, stopping"; "error" => %fatal);
         let refusal = Refusal::internal(
             "storage_failure",
             format!("this node cannot read its disk and stops ({fatal}); ask another member"),
         );
-        self.handle.fail(fatal);
+        stop_node(&self.handle, &self.logger, fatal);
         refusal
     }
 }

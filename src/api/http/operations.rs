@@ -10,14 +10,16 @@ use axum::{
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Api,
-    keys::{REVISION, bodiless},
-    options,
+    Api, options,
     refusal::{Refusal, from_json, json},
+    response::{REVISION, bodiless},
     scrape::{self, Form},
     target::Operation,
 };
-use crate::proto::{Compact, command::Op, etcdserverpb::AlarmMember, outcome::Result as Is};
+use crate::{
+    metrics::NodeStatus,
+    proto::{Compact, command::Op, etcdserverpb::AlarmMember, outcome::Result as Is},
+};
 
 /// Maximum size of a compaction request in bytes: a number, with room to spare.
 const MAX_COMPACT_BYTES: u64 = 4 << 10;
@@ -49,33 +51,10 @@ pub(super) fn text(content_type: &'static str, body: impl Into<Body>) -> Respons
 }
 
 #[derive(Serialize)]
-struct StatusView<'a> {
-    id: u64,
-    cluster_id: u64,
-    version: &'a str,
-    /// Revision of the source code.
-    build: &'a str,
-    role: &'a str,
-    leader_id: u64,
-    term: u64,
-    commit_index: u64,
-    applied_index: u64,
-    first_index: u64,
-    last_index: u64,
-    snapshot_index: u64,
-    revision: u64,
-    learner: bool,
-    uptime_s: u64,
-    db_size_bytes: u64,
-    peers: Vec<PeerView>,
+struct StatusView {
+    #[serde(flatten)]
+    status: NodeStatus,
     alarms: Vec<AlarmView>,
-}
-
-#[derive(Serialize)]
-struct PeerView {
-    id: u64,
-    matched: u64,
-    active: bool,
 }
 
 #[derive(Serialize)]
@@ -87,35 +66,12 @@ struct AlarmView {
 
 fn status(api: &Api) -> Response {
     let status = api.handle.status();
-    let peer = |peer: &crate::node::PeerStatus| PeerView {
-        id: peer.id,
-        matched: peer.matched,
-        active: peer.active,
-    };
     let alarm = |raised: &AlarmMember| AlarmView {
         member: raised.member_id,
         alarm: raised.alarm().as_str_name().to_ascii_lowercase(),
     };
-    let view = StatusView {
-        id: status.id,
-        cluster_id: status.cluster_id,
-        version: env!("CARGO_PKG_VERSION"),
-        build: crate::version::REVISION,
-        role: status.role,
-        leader_id: status.leader_id,
-        term: status.term,
-        commit_index: status.commit_index,
-        applied_index: status.applied_index,
-        first_index: status.first_index,
-        last_index: status.last_index,
-        snapshot_index: status.snapshot_index,
-        revision: status.revision,
-        learner: status.learner,
-        uptime_s: status.uptime.as_secs(),
-        db_size_bytes: status.db_size_bytes,
-        peers: status.peers.iter().map(peer).collect(),
-        alarms: api.handle.alarms().alarms.iter().map(alarm).collect(),
-    };
+    let view =
+        StatusView { status, alarms: api.handle.alarms().alarms.iter().map(alarm).collect() };
     json(StatusCode::OK, &view)
 }
 

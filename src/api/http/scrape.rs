@@ -6,7 +6,7 @@ use axum::{
 };
 
 use super::{Api, operations::text};
-use crate::metrics::{self, DatabaseSample, NodeSample};
+use crate::metrics::{self, DatabaseSample};
 
 const OPEN_METRICS: &str = "application/openmetrics-text";
 const PLAIN_TEXT: &str = "text/plain";
@@ -57,20 +57,6 @@ pub(super) fn answer(api: &Api, headers: &HeaderMap, usual: Form) -> Response {
 
 fn scrape(api: &Api) -> String {
     let status = api.handle.status();
-    let node = NodeSample {
-        term: status.term,
-        commit_index: status.commit_index,
-        applied_index: status.applied_index,
-        first_index: status.first_index,
-        last_index: status.last_index,
-        snapshot_index: status.snapshot_index,
-        revision: status.revision,
-        pending_proposals: status.pending_proposals,
-        is_leader: status.leader_id != 0 && status.leader_id == status.id,
-        has_leader: status.leader_id != 0,
-        is_learner: status.learner,
-        uptime: status.uptime,
-    };
     let databases: Vec<_> = api
         .handle
         .storage_metrics()
@@ -87,7 +73,7 @@ fn scrape(api: &Api) -> String {
             background_errors: rocks.background_errors,
         })
         .collect();
-    api.metrics.encode(&node, &databases)
+    api.metrics.encode(&status, &databases)
 }
 
 #[cfg(test)]

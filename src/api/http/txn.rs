@@ -1,6 +1,6 @@
 //! Handles `POST /-/txn`: transactions in a JSON format that people can write by hand.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::sync::Arc;
 
 use axum::{
     body::Body,
@@ -11,23 +11,25 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Api,
-    keys::REVISION,
-    listing::prefix_range,
-    options,
+    Api, options,
     pair::{JsonPair, given},
+    prefix::prefix_range,
     refusal::{Refusal, from_json, json},
+    response::REVISION,
 };
-use crate::proto::{
-    command::Op,
-    etcdserverpb::{
-        Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, ResponseOp, TxnRequest,
-        TxnResponse,
-        compare::{CompareResult, CompareTarget, TargetUnion},
-        request_op::Request,
-        response_op::Response as Answer,
+use crate::{
+    machine::txn::{DuplicateKey, check_duplicates, has_write},
+    proto::{
+        command::Op,
+        etcdserverpb::{
+            Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, ResponseOp,
+            TxnRequest, TxnResponse,
+            compare::{CompareResult, CompareTarget, TargetUnion},
+            request_op::Request,
+            response_op::Response as Answer,
+        },
+        outcome::Result as Is,
     },
-    outcome::Result as Is,
 };
 
 /// Maximum size in bytes of the response to a read-only transaction.
@@ -262,7 +264,7 @@ fn parse(body: &[u8], max_operations: usize) -> Result<TxnRequest, Refusal> {
     let operations = |forms: Vec<OperationForm>| {
         let operations = forms.into_iter().map(OperationForm::into_request);
         let operations = operations.collect::<Result<Vec<_>, _>>()?;
-        check_duplicates(&operations).map(|()| operations)
+        check_duplicates(&operations).map(|()| operations).map_err(duplicate_key)
     };
     let compare = form.compare.into_iter().map(CompareForm::into_request);
     Ok(TxnRequest {
@@ -272,45 +274,12 @@ fn parse(body: &[u8], max_operations: usize) -> Result<TxnRequest, Refusal> {
     })
 }
 
-/// Refuses a branch that changes a key twice, because a revision holds at most one change of a key.
-fn check_duplicates(operations: &[RequestOp]) -> Result<(), Refusal> {
-    let mut puts = BTreeSet::<&Bytes>::new();
-    let requests = || operations.iter().filter_map(|operation| operation.request.as_ref());
-    for request in requests() {
-        if let Request::RequestPut(put) = request
-            && !puts.insert(&put.key)
-        {
-            return Err(duplicate_key(&put.key));
-        }
-    }
-    for request in requests() {
-        if let Request::RequestDeleteRange(delete) = request {
-            let inside = puts.range::<&Bytes, _>(&delete.key..).next();
-            let inside = inside.filter(|key| match &delete.range_end[..] {
-                [] => delete.key == **key,
-                [0] => true,
-                end => ***key < *end,
-            });
-            if let Some(key) = inside {
-                return Err(duplicate_key(key));
-            }
-        }
-    }
-    Ok(())
-}
-
-fn duplicate_key(key: &Bytes) -> Refusal {
-    let key = super::refusal::excerpt(&String::from_utf8_lossy(key));
+fn duplicate_key(DuplicateKey(key): DuplicateKey) -> Refusal {
+    let key = super::refusal::excerpt(&String::from_utf8_lossy(&key));
     Refusal::bad_request(
         "duplicate_key",
         format!("{key:?} is changed twice in one branch; change each key once"),
     )
-}
-
-fn writes(request: &TxnRequest) -> bool {
-    request.success.iter().chain(&request.failure).any(|operation| {
-        matches!(operation.request, Some(Request::RequestPut(_) | Request::RequestDeleteRange(_)))
-    })
 }
 
 /// Answers POST /-/txn.
@@ -319,7 +288,7 @@ pub(super) async fn answer(api: &Api, head: &Parts, body: Body) -> Result<Respon
     let body = api.bodies.read(head, body, api.max_request_bytes).await?;
     let request = parse(&body.bytes, api.max_txn_ops)?;
     let keys_only = [&request.success, &request.failure].map(|branch| keys_only(branch));
-    if writes(&request) {
+    if has_write(&request) {
         return match api.submit(Op::Txn(request)).await?.result {
             Some(Is::Txn(done)) => Ok(render(&done, &keys_only)),
             other => Err(Refusal::unexpected(other)),

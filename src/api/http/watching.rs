@@ -22,11 +22,11 @@ use tokio::time::timeout;
 
 use super::{
     Api, RouteLabel,
-    keys::REVISION,
-    listing::{JSON_LINES, prefix_range},
     options::Options,
     pair::{entry, record},
+    prefix::prefix_range,
     refusal::Refusal,
+    response::{JSON_LINES, REVISION},
 };
 use crate::{
     api::{ACCEL_BUFFERING, UNBUFFERED},

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::storage::successor;
+use crate::{proto::KeyRange, storage::successor};
 
 /// A range of keys: its first key, and the first key after it. Without an end, it holds all keys
 /// from the first one on.
@@ -11,13 +11,11 @@ pub(super) type Range = (Bytes, Option<Bytes>);
 /// Returns the range that a key and a `range_end` mean in etcd's convention, or `None` if it is
 /// empty.
 pub(super) fn range(key: &[u8], range_end: &[u8]) -> Option<Range> {
-    let first = Bytes::copy_from_slice(key);
-    match range_end {
-        [] => Some((first, Some(successor(key)))),
-        [0] => Some((first, None)),
-        end if key < end => Some((first, Some(Bytes::copy_from_slice(end)))),
-        _ => None,
-    }
+    let (key, range_end) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(range_end));
+    Some(match KeyRange::from_etcd(&key, &range_end)? {
+        KeyRange::Key(first) => (first, Some(successor(&key))),
+        KeyRange::Range(first, end) => (first, end.into_key()),
+    })
 }
 
 /// Set of keys as disjoint ranges, ascending. Adjacent ranges are merged, so a range of keys is in

@@ -126,8 +126,7 @@ impl Auth {
         for compare in &txn.compare {
             self.check(caller, Right::Read, &compare.key, &compare.range_end)?;
         }
-        let other: &[_] = if mutant!(CheckOneBranch) { &[] } else { &txn.failure };
-        for operation in txn.success.iter().chain(other) {
+        for operation in txn.success.iter().chain(mutant!(CheckOneBranch, &txn.failure[..], &[])) {
             match &operation.request {
                 Some(Request::RequestRange(range)) => {
                     self.check(caller, Right::Read, &range.key, &range.range_end)?;

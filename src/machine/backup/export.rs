@@ -17,7 +17,7 @@ use crate::{
         store::{at_revision, decode as stored},
     },
     proto::{AppliedState, Change, KeyRecord, LeaseRecord},
-    storage::{Family, KeyRange, Reader, Sorted, Sorter, bolt::Writer, keys},
+    storage::{Family, KeyBounds, Reader, Sorted, Sorter, bolt::Writer, keys},
 };
 
 /// A finished snapshot file.
@@ -131,7 +131,7 @@ impl<R: Reader> Export<'_, R> {
     fn leases(&mut self) -> Result<(), BackupError> {
         self.writer.bucket(LEASE)?;
         // etcd sorts lease ids as unsigned numbers, this store as signed ones.
-        let ids = |from: i64, to: i64| -> KeyRange {
+        let ids = |from: i64, to: i64| -> KeyBounds {
             let bound = |id| Bound::Included(Bytes::copy_from_slice(&keys::lease(id)));
             (bound(from), bound(to))
         };

@@ -3,10 +3,7 @@
 use bytes::Bytes;
 use prost::Message;
 
-use crate::{
-    machine::store::read_view,
-    proto::{KeyRecord, leasepb::Lease, mvccpb::KeyValue},
-};
+use crate::proto::{KeyRecord, leasepb::Lease, mvccpb::KeyValue};
 
 /// Length of an encoded revision: revision and sub-revision, with an underscore between them.
 const REVISION_LEN: usize = 17;
@@ -54,7 +51,7 @@ pub(super) fn revision(value: &[u8]) -> Option<u64> {
 
 /// Encodes the state of a key.
 pub(super) fn key_value(key: Bytes, record: KeyRecord) -> Bytes {
-    read_view::key_value(key, record).encode_to_vec().into()
+    KeyValue::from((key, record)).encode_to_vec().into()
 }
 
 /// Encodes the value of a deletion.

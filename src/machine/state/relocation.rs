@@ -124,7 +124,7 @@ impl<E: Engine> StateMachine<E> {
     fn tell_floor(&mut self) {
         self.relocation.untold = 0;
         let needed = compaction::changes_from(&self.applied);
-        let pointed = if mutant!(ForgetPointed) { needed } else { self.relocation.from };
+        let pointed = mutant!(ForgetPointed, self.relocation.from, needed);
         self.engine().floor().compacted(self.applied.compacted, needed.min(pointed));
     }
 }

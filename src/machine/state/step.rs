@@ -229,13 +229,13 @@ impl<'a, E: Engine> Step<'a, E> {
         }
         // The transaction may be refused half-way, so its writes are nested.
         let max_bytes = self.max_response_bytes();
-        if mutant!(RefusedTxnKeepsWrites) {
-            return Ok(answer(Is::Txn(txn::txn(&mut self.writes, request, max_bytes)?)));
-        }
         let mut writes = self.writes.nested();
-        let response = txn::txn(&mut writes, request, max_bytes)?;
-        let written = writes.finish();
-        self.writes.absorb(written);
+        let result = txn::txn(&mut writes, request, max_bytes);
+        if result.is_ok() || mutant!(RefusedTxnKeepsWrites) {
+            let written = writes.finish();
+            self.writes.absorb(written);
+        }
+        let response = result?;
         self.weigh(&response);
         Ok(answer(Is::Txn(response)))
     }

@@ -80,8 +80,7 @@ pub(in crate::machine) fn first_sample(
     revision: u64,
     newest: ChangePosition,
 ) -> Result<Option<ChangePosition>, Fatal> {
-    let first = if mutant!(WalkFromWrongSample) { 0 } else { revision.saturating_add(1) };
-    let from = keys::history(key, first, 0);
+    let from = keys::history(key, mutant!(WalkFromWrongSample, revision.saturating_add(1), 0), 0);
     let to = keys::history(key, newest.0, newest.1);
     let range = (Bound::Included(from.into()), Bound::Included(to.into()));
     let Some(sample) = reader.scan(Family::History, range).next() else { return Ok(None) };

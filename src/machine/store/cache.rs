@@ -17,7 +17,7 @@ use crate::{
     error::Fatal,
     machine::writes::Remembers,
     proto::KeyRecord,
-    storage::{Batch, BatchOp, Engine, Family, KeyRange, Pair, Reader},
+    storage::{Batch, BatchOp, Engine, Family, KeyBounds, Pair, Reader},
 };
 
 /// Number of keys that one batched lookup reads. It is small because their records may be large.
@@ -201,7 +201,7 @@ impl<E: Engine> Reader for Prefetched<'_, E> {
     fn scan(
         &self,
         family: Family,
-        range: KeyRange,
+        range: KeyBounds,
     ) -> Box<dyn Iterator<Item = Result<Pair, Fatal>> + Send + '_> {
         self.store.engine.scan(family, range)
     }
@@ -209,7 +209,7 @@ impl<E: Engine> Reader for Prefetched<'_, E> {
     fn scan_stored(
         &self,
         family: Family,
-        range: KeyRange,
+        range: KeyBounds,
     ) -> Box<dyn Iterator<Item = Result<Pair, Fatal>> + Send + '_> {
         self.store.engine.scan_stored(family, range)
     }
@@ -218,7 +218,7 @@ impl<E: Engine> Reader for Prefetched<'_, E> {
         self.store.engine.resolve(family, key, row)
     }
 
-    fn count(&self, family: Family, range: KeyRange) -> Result<u64, Fatal> {
+    fn count(&self, family: Family, range: KeyBounds) -> Result<u64, Fatal> {
         self.store.engine.count(family, range)
     }
 }
@@ -261,12 +261,12 @@ impl<E: Engine> Reader for AsOf<'_, E> {
     fn scan(
         &self,
         family: Family,
-        range: KeyRange,
+        range: KeyBounds,
     ) -> Box<dyn Iterator<Item = Result<Pair, Fatal>> + Send + '_> {
         self.store.engine.scan(family, range)
     }
 
-    fn count(&self, family: Family, range: KeyRange) -> Result<u64, Fatal> {
+    fn count(&self, family: Family, range: KeyBounds) -> Result<u64, Fatal> {
         self.store.engine.count(family, range)
     }
 }

@@ -11,7 +11,7 @@ use crate::{
         Alarms, AppliedState, Change, Deletions, KeptChanges, KeyRecord, LeaseRecord, LogPosition,
         Members, Tombstone,
     },
-    storage::{Family, KeyRange, Reader, keys},
+    storage::{Family, KeyBounds, Reader, keys},
 };
 
 /// Revision of an empty store, as in etcd.
@@ -164,7 +164,7 @@ pub(in crate::machine) fn lease_keys(reader: &impl Reader, id: i64) -> Result<Ve
 /// Returns the keys attached to leases in a range of the family `lease_keys`.
 pub(in crate::machine) fn attached(
     reader: &impl Reader,
-    range: KeyRange,
+    range: KeyBounds,
 ) -> impl Iterator<Item = Result<Bytes, Fatal>> {
     let attached = reader.scan(Family::LeaseKeys, range);
     attached.map(|pair| pair.and_then(|(key, _)| keys::attached_key(&key)))

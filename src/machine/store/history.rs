@@ -49,12 +49,8 @@ pub(in crate::machine) fn changes<R: Reader>(
         let (place, value) = pair?;
         let (revision, _) = keys::change_revision(&place)?;
         let is_full = last.is_some() && bytes >= max_bytes;
-        if is_full && mutant!(PageSplitsRevision) {
-            page.next = revision + 1;
-            break;
-        }
-        if is_full && last != Some(revision) {
-            page.next = revision;
+        if is_full && (last != Some(revision) || mutant!(PageSplitsRevision)) {
+            page.next = mutant!(PageSplitsRevision, revision, revision + 1);
             break;
         }
         bytes += place.len() + value.len();

@@ -11,7 +11,7 @@ use super::{at_revision, decode, large_values::without_value};
 use crate::{
     error::Fatal,
     proto::{KeyRecord, Tombstone},
-    storage::{Family, KeyRange, Reader},
+    storage::{Family, KeyBounds, Reader},
 };
 
 /// Newest state of a key.
@@ -88,7 +88,7 @@ impl State {
 /// Returns the keys of a range that exist or have a tombstone, ascending.
 pub(in crate::machine) fn known<R: Reader>(
     reader: &R,
-    range: KeyRange,
+    range: KeyBounds,
 ) -> impl Iterator<Item = Result<(Bytes, Last), Fatal>> {
     let mut living = reader.scan_stored(Family::Current, range.clone()).peekable();
     let mut deleted = reader.scan(Family::Deleted, range).peekable();
@@ -122,7 +122,7 @@ pub(in crate::machine) fn numbers(key: &[u8], row: Bytes) -> Result<KeyRecord, F
 /// revision must not be compacted away.
 pub(in crate::machine) fn records<R: Reader>(
     reader: &R,
-    range: KeyRange,
+    range: KeyBounds,
     revision: u64,
 ) -> impl Iterator<Item = Result<(Bytes, KeyRecord), Fatal>> {
     known(reader, range).filter_map(move |found| {
@@ -138,7 +138,7 @@ pub(in crate::machine) fn records<R: Reader>(
 /// Counts the keys of a range that existed at a revision that is not compacted away.
 pub(in crate::machine) fn count(
     reader: &impl Reader,
-    range: KeyRange,
+    range: KeyBounds,
     revision: u64,
 ) -> Result<u64, Fatal> {
     let mut count = 0;

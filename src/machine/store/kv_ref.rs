@@ -156,14 +156,11 @@ impl<'a> From<&'a KeyValue> for PairRef<'a> {
 /// Copies the pair into an owned message.
 impl From<PairRef<'_>> for KeyValue {
     fn from(pair: PairRef<'_>) -> Self {
-        Self {
-            key: Bytes::copy_from_slice(pair.key),
-            create_revision: pair.create_revision.cast_signed(),
-            mod_revision: pair.mod_revision.cast_signed(),
-            version: pair.version.cast_signed(),
-            value: Bytes::copy_from_slice(pair.value),
-            lease: pair.lease,
-        }
+        let PairRef { key, create_revision, mod_revision, version, value, lease } = pair;
+        let value = Bytes::copy_from_slice(value);
+        let record =
+            KeyRecord { create_revision, mod_revision, version, value, lease, sub: 0, changes: 0 };
+        Self::from((Bytes::copy_from_slice(key), record))
     }
 }
 

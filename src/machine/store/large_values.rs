@@ -26,7 +26,7 @@ use super::{
 use crate::{
     error::Fatal,
     proto::KeyRecord,
-    storage::{Batch, BatchOp, Family, KeyRange, Pair, Reader, Show, keys},
+    storage::{Batch, BatchOp, Family, KeyBounds, Pair, Reader, Show, keys},
 };
 
 /// Minimum bytes of a record that is stored only in its change. For smaller ones, the second lookup
@@ -197,7 +197,7 @@ impl<R: Reader + Sync> Reader for ValueResolver<R> {
     fn scan(
         &self,
         family: Family,
-        range: KeyRange,
+        range: KeyBounds,
     ) -> Box<dyn Iterator<Item = Result<Pair, Fatal>> + Send + '_> {
         let pairs = self.0.scan(family, range);
         if family != Family::Current {
@@ -210,7 +210,7 @@ impl<R: Reader + Sync> Reader for ValueResolver<R> {
         }))
     }
 
-    fn visit(&self, family: Family, range: KeyRange, show: Show<'_>) -> Result<(), Fatal> {
+    fn visit(&self, family: Family, range: KeyBounds, show: Show<'_>) -> Result<(), Fatal> {
         let mut failed = None;
         self.0.visit(family, range, &mut |key, row| {
             if family != Family::Current || !is_pointer(row) {
@@ -234,12 +234,12 @@ impl<R: Reader + Sync> Reader for ValueResolver<R> {
     fn scan_stored(
         &self,
         family: Family,
-        range: KeyRange,
+        range: KeyBounds,
     ) -> Box<dyn Iterator<Item = Result<Pair, Fatal>> + Send + '_> {
         self.0.scan(family, range)
     }
 
-    fn visit_stored(&self, family: Family, range: KeyRange, show: Show<'_>) -> Result<(), Fatal> {
+    fn visit_stored(&self, family: Family, range: KeyBounds, show: Show<'_>) -> Result<(), Fatal> {
         self.0.visit(family, range, show)
     }
 
@@ -247,7 +247,7 @@ impl<R: Reader + Sync> Reader for ValueResolver<R> {
         if family == Family::Current { self.follow(key, row) } else { Ok(row) }
     }
 
-    fn count(&self, family: Family, range: KeyRange) -> Result<u64, Fatal> {
+    fn count(&self, family: Family, range: KeyBounds) -> Result<u64, Fatal> {
         self.0.count(family, range)
     }
 }

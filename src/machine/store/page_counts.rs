@@ -12,7 +12,7 @@ use std::{collections::VecDeque, ops::Bound};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use crate::{error::Fatal, storage::KeyRange};
+use crate::{error::Fatal, storage::KeyBounds};
 
 /// Maximum number of cached pages: one for each client that pages through a range.
 const MOST_PAGES: usize = 64;
@@ -44,7 +44,7 @@ pub(in crate::machine) struct Page {
     /// Revision of the read.
     pub revision: u64,
     /// The whole range of the request.
-    pub range: KeyRange,
+    pub range: KeyBounds,
     /// Last key in the page.
     pub last: Bytes,
     /// Number of keys in the range up to and including `last`.
@@ -57,7 +57,7 @@ impl PageCounts {
     pub fn total(
         &self,
         page: Page,
-        count: impl FnOnce(KeyRange) -> Result<u64, Fatal>,
+        count: impl FnOnce(KeyBounds) -> Result<u64, Fatal>,
     ) -> Result<u64, Fatal> {
         let Page { revision, range: (from, end), last, passed } = page;
         let total = match self.nearest(revision, &from, &end) {
@@ -170,7 +170,7 @@ mod tests {
                     continue;
                 }
                 let range = (Bound::Included(from), end);
-                let count = |range: KeyRange| keys.range(range).count() as u64;
+                let count = |range: KeyBounds| keys.range(range).count() as u64;
                 let total = count(range.clone());
                 // Only pages that are cut off ask for a count.
                 let Some(last) = keys.range(range.clone()).nth(limit - 1).cloned() else { continue };

@@ -16,29 +16,25 @@ use super::{
 use crate::{
     error::Fatal,
     machine::stop::Stopped,
-    proto::{AppliedState, KeyRecord, Refused, mvccpb::KeyValue},
-    storage::{Family, KeyRange, Reader},
+    proto::{AppliedState, KeyRange, KeyRecord, Refused},
+    storage::{Family, KeyBounds, Reader},
 };
 
 /// The keys that a request selects.
 #[derive(Debug, Clone)]
 pub(in crate::machine) enum Keys {
     One(Bytes),
-    Range(KeyRange),
+    Range(KeyBounds),
 }
 
 impl Keys {
-    /// Decodes etcd's `key` and `range_end`. Without an end, they select the single key. With an
-    /// end of one zero byte, they select all keys from `key` on. Otherwise they select the keys up
-    /// to the end, exclusively.
+    /// Selects the keys that etcd's `key` and `range_end` mean.
     pub fn new(key: &Bytes, range_end: &Bytes) -> Self {
-        match &range_end[..] {
-            [] => Self::One(key.clone()),
-            [0] => Self::Range((Bound::Included(key.clone()), Bound::Unbounded)),
-            _ => {
-                let upper = Bound::Excluded(range_end.clone());
-                Self::Range((Bound::Included(key.clone()), upper))
-            }
+        match KeyRange::from_etcd(key, range_end) {
+            Some(KeyRange::Key(key)) => Self::One(key),
+            Some(range) => Self::Range(range.into_bounds()),
+            // No key lies between these bounds.
+            None => Self::Range((Bound::Included(key.clone()), Bound::Excluded(range_end.clone()))),
         }
     }
 
@@ -48,7 +44,7 @@ impl Keys {
     }
 
     /// Returns the part of the range after a key.
-    fn after(&self, key: &Bytes) -> Option<KeyRange> {
+    fn after(&self, key: &Bytes) -> Option<KeyBounds> {
         match self {
             Self::One(_) => None,
             Self::Range((_, upper)) => Some((Bound::Excluded(key.clone()), upper.clone())),
@@ -166,7 +162,7 @@ impl<'a, R: Reader> RevisionReader<'a, R> {
     /// Like [`RevisionReader::visit`], at a past revision.
     fn visit_past<B>(
         &self,
-        range: KeyRange,
+        range: KeyBounds,
         revision: u64,
         wants: &impl Fn(&PairRef<'_>) -> bool,
         show: &mut impl FnMut(PairRef<'_>) -> ControlFlow<B>,
@@ -248,7 +244,7 @@ impl<'a, R: Reader> RevisionReader<'a, R> {
         self.past.unwrap_or(newest)
     }
 
-    fn records_in(&self, range: KeyRange) -> Records<'a> {
+    fn records_in(&self, range: KeyBounds) -> Records<'a> {
         match self.past {
             Some(revision) => Box::new(keys_at_revision::records(self.reader, range, revision)),
             None => Box::new(self.reader.scan(Family::Current, range).map(|pair| {
@@ -260,22 +256,10 @@ impl<'a, R: Reader> RevisionReader<'a, R> {
     }
 
     /// Returns the number of keys in a range that existed.
-    pub fn count_in(&self, range: KeyRange) -> Result<u64, Fatal> {
+    pub fn count_in(&self, range: KeyBounds) -> Result<u64, Fatal> {
         match self.past {
             Some(revision) => keys_at_revision::count(self.reader, range, revision),
             None => self.reader.count(Family::Current, range),
         }
-    }
-}
-
-/// Converts a record to etcd's `KeyValue`.
-pub(in crate::machine) fn key_value(key: Bytes, record: KeyRecord) -> KeyValue {
-    KeyValue {
-        key,
-        create_revision: record.create_revision.cast_signed(),
-        mod_revision: record.mod_revision.cast_signed(),
-        version: record.version.cast_signed(),
-        value: record.value,
-        lease: record.lease,
     }
 }

@@ -229,7 +229,7 @@ fn a_snapshot_file_made_during_a_stepwise_deletion_has_the_state_before_it() {
     assert_eq!((before.len(), differing <= 1), (between.len(), true));
 }
 
-fn keys_all() -> crate::storage::KeyRange {
+fn keys_all() -> crate::storage::KeyBounds {
     (std::ops::Bound::Unbounded, std::ops::Bound::Unbounded)
 }
 

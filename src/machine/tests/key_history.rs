@@ -20,7 +20,7 @@ use crate::{
             DeleteRangeRequest, PutRequest, RequestOp, TxnRequest, request_op::Request,
         },
     },
-    storage::{Family, KeyRange, Pair, Reader, memory::MemoryEngine},
+    storage::{Family, KeyBounds, Pair, Reader, memory::MemoryEngine},
 };
 
 type Machine = StateMachine<MemoryEngine>;
@@ -122,14 +122,14 @@ impl Reader for Counted<'_> {
     fn scan(
         &self,
         family: Family,
-        range: KeyRange,
+        range: KeyBounds,
     ) -> Box<dyn Iterator<Item = Result<Pair, Fatal>> + Send + '_> {
         // Each scan is only for the first row of a range.
         self.1.set(self.1.get() + 1);
         Box::new(self.0.scan(family, range).take(1))
     }
 
-    fn count(&self, family: Family, range: KeyRange) -> Result<u64, Fatal> {
+    fn count(&self, family: Family, range: KeyBounds) -> Result<u64, Fatal> {
         self.0.count(family, range)
     }
 }

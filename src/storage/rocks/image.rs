@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     error::Fatal,
-    storage::{Family, Floor, KeyRange, Pair, Reader},
+    storage::{Family, Floor, KeyBounds, Pair, Reader},
 };
 
 /// Bytes of memory for a checkpoint, in addition to the [`Budget`] of the other databases.
@@ -158,13 +158,13 @@ impl Reader for Image {
     fn scan(
         &self,
         family: Family,
-        range: KeyRange,
+        range: KeyBounds,
     ) -> Box<dyn Iterator<Item = Result<Pair, Fatal>> + Send + '_> {
         let rows = Rows::new(&self.db, self.handle(family), None, range, Values::Read);
         Box::new(Pairs::new(rows).map(|pair| pair.map_err(|cause| self.unreadable(&cause))))
     }
 
-    fn count(&self, family: Family, range: KeyRange) -> Result<u64, Fatal> {
+    fn count(&self, family: Family, range: KeyBounds) -> Result<u64, Fatal> {
         let rows = Rows::new(&self.db, self.handle(family), None, range, Values::Left);
         rows.map_or(Ok(0), Rows::count).map_err(|cause| self.unreadable(&cause))
     }

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use librocksdb_sys as ffi;
 use rocksdb::{AsColumnFamilyRef, AsRawPtr, ColumnFamily, DB};
 
-use crate::storage::{KeyRange, Pair, half_open};
+use crate::storage::{KeyBounds, Pair, half_open};
 
 /// Whether an iterator reads values from blob files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -130,7 +130,7 @@ impl<'a> Rows<'a> {
         db: &'a DB,
         family: &'a ColumnFamily,
         snapshot: Option<&'a Snapshot<'a>>,
-        range: KeyRange,
+        range: KeyBounds,
         values: Values,
     ) -> Option<Self> {
         let (from, to) = half_open(range);

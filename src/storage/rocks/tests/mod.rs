@@ -16,7 +16,7 @@ use crate::storage::removal::tests::wait_until_gone;
 pub(crate) mod effort;
 mod logs;
 
-const EVERYTHING: KeyRange = (Bound::Unbounded, Bound::Unbounded);
+const EVERYTHING: KeyBounds = (Bound::Unbounded, Bound::Unbounded);
 
 fn try_open(dir: &Path, kind: Kind) -> Result<RocksEngine, Fatal> {
     RocksEngine::open(dir, kind, &Budget::new(4 << 20))
