@@ -5,9 +5,6 @@
 
 #![allow(clippy::unwrap_used, reason = "clippy exempts tests, but not their helper functions")]
 
-#[path = "process/skipped.rs"]
-mod skipped;
-
 use std::{
     collections::BTreeMap,
     fs,
@@ -18,9 +15,9 @@ use std::{
 };
 
 use metastore::storage::bolt::{Reader, Trailer, Writer, trailing_sha256};
+use metastore_harness::testing::skipped;
 use serde_json::Value;
 use sha2::{Digest, Sha256};
-use skipped::skipped;
 use tempfile::TempDir;
 
 const BUCKETS: [&str; 10] = [

@@ -14,16 +14,12 @@ mod client;
 mod deviations;
 #[path = "etcd_conformance/errors.rs"]
 mod errors;
-#[path = "process/ports.rs"]
-mod ports;
 #[path = "etcd_conformance/process.rs"]
 mod process;
 #[path = "etcd_conformance/requests.rs"]
 mod requests;
 #[path = "etcd_conformance/server.rs"]
 mod server;
-#[path = "process/skipped.rs"]
-mod skipped;
 #[path = "etcd_conformance/watching.rs"]
 mod watching;
 #[path = "etcd_conformance/wire.rs"]

@@ -1,7 +1,7 @@
 //! Known deviations of etcd releases from the statements: bugs of older releases, and later
 //! features.
 
-use super::skipped::skipped;
+use metastore_harness::testing::skipped;
 
 /// Release of etcd, as major and minor number.
 pub type Release = (u32, u32);

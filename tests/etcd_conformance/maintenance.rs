@@ -1,5 +1,6 @@
 //! Statements 18, 31 and 38: response headers, alarms and snapshots.
 
+use metastore_harness::testing::skipped;
 use sha2::{Digest, Sha256};
 
 use super::{
@@ -10,7 +11,6 @@ use super::{
     },
     requests::{Operation, all, branch, compaction, delete, exists, one, prefix, put},
     server::Server,
-    skipped::skipped,
     wire::{
         AlarmMember, AlarmRequest, AlarmType, DefragmentRequest, HashKvRequest, HashRequest,
         LeaseRevokeRequest, MemberAddRequest, MemberListRequest, MemberPromoteRequest,

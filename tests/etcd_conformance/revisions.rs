@@ -1,5 +1,6 @@
 //! Statements 1 to 5: requests that take a revision, and the revisions that a key stores.
 
+use metastore_harness::testing::skipped;
 use tonic::Code;
 
 use super::{
@@ -9,7 +10,6 @@ use super::{
         prefix, put,
     },
     server::Server,
-    skipped::skipped,
     wire::{
         AuthRoleAddRequest, AuthRoleDeleteRequest, AuthUserAddRequest, AuthUserDeleteRequest,
         DefragmentRequest, LeaseRevokeRequest, MemberAddRequest, MemberRemoveRequest,

@@ -5,6 +5,7 @@ use std::{
     sync::{Arc, Weak},
 };
 
+use metastore_harness::testing::skipped;
 use tempfile::TempDir;
 use tokio::sync::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
@@ -13,7 +14,6 @@ use super::{
     deviations::{self, Feature, Release},
     process::Process,
     requests::one,
-    skipped::skipped,
     wire::{Member, MemberAddRequest, MemberListRequest, MemberPromoteRequest},
 };
 

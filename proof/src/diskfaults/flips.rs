@@ -146,7 +146,7 @@ async fn suspect_serves(
     .map(drop)?;
     // After an error response the member may need a moment to exit.
     tokio::time::sleep(POLL).await;
-    group.member_mut(victim)?.is_up()
+    Ok(group.member_mut(victim)?.is_up()?)
 }
 
 /// Flips a bit in an SST file that the leader is about to send to a joining member. The joining

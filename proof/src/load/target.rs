@@ -46,7 +46,7 @@ impl Target {
     /// # Errors
     /// When the client cannot be created.
     pub fn endpoint(&self) -> Result<Endpoint> {
-        Endpoint::new(self.id, self.address, ANSWER_LIMIT)
+        Ok(Endpoint::new(self.id, self.address, ANSWER_LIMIT)?)
     }
 }
 

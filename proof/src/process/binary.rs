@@ -1,11 +1,11 @@
 //! Locates the program under test.
 
 use std::{
-    env, fs,
+    fs,
     path::{Path, PathBuf},
 };
 
-use crate::{Failure, Result, report::During};
+use crate::{Failure, Result};
 
 /// Returns the path of the program under test: the given one, or the one that was built along with
 /// this executable, which may be a program or a test. The path is absolute, because members have
@@ -16,12 +16,7 @@ use crate::{Failure, Result, report::During};
 pub fn find_binary(given: Option<&Path>) -> Result<PathBuf> {
     let found = match given {
         Some(path) => fs::canonicalize(path).ok().filter(|path| path.is_file()),
-        None => {
-            let own = env::current_exe().during("find this executable")?;
-            let name = format!("metastore{}", env::consts::EXE_SUFFIX);
-            // Tests and examples are one directory below the programs.
-            own.ancestors().skip(1).take(2).map(|dir| dir.join(&name)).find(|path| path.is_file())
-        }
+        None => metastore_harness::built_binary(),
     };
     found.ok_or_else(|| {
         let place = given.map_or("beside this executable".to_owned(), |p| p.display().to_string());

@@ -1,6 +1,7 @@
 //! Members that form a cluster.
 
 use std::{
+    io,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -48,7 +49,7 @@ impl Group {
     /// # Errors
     /// As [`new`](Self::new), and when there are no free ports.
     pub fn on_loopback(binary: &Path, size: u64) -> Result<Self> {
-        let places = (0..size).map(|_| Place::on_loopback()).collect::<Result<_>>()?;
+        let places = (0..size).map(|_| Place::on_loopback()).collect::<io::Result<_>>()?;
         Self::new(binary, places)
     }
 
@@ -207,7 +208,8 @@ impl Group {
     /// # Errors
     /// When a member cannot be started.
     pub fn spawn_all(&mut self) -> Result<()> {
-        self.members.iter_mut().filter(|member| member.pid().is_none()).try_for_each(Member::start)
+        let mut down = self.members.iter_mut().filter(|member| member.pid().is_none());
+        Ok(down.try_for_each(Member::start)?)
     }
 
     /// Checks that no process has exited that should run.

@@ -1,78 +1,42 @@
-//! HTTP client for the client port of one node.
+//! HTTP client of one node, with the retries and assertions that tests need.
 
-use std::time::Duration;
+use std::{net::Ipv4Addr, time::Duration};
 
-use reqwest::{Body, Client, Method, header::HeaderMap, redirect::Policy};
+use reqwest::{Body, Method};
 use serde_json::Value;
 
-use super::eventually;
+use super::{Reply, eventually, must};
 
 /// Client-side timeout, longer than any request timeout that a test configures.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(90);
-
-/// HTTP response.
-#[derive(Debug)]
-pub struct Reply {
-    /// The status code.
-    pub status: u16,
-    /// The header fields.
-    pub headers: HeaderMap,
-    /// The whole body.
-    pub body: Vec<u8>,
-}
-
-impl Reply {
-    /// Returns the body as text, for messages.
-    pub fn text(&self) -> String {
-        String::from_utf8_lossy(&self.body).into_owned()
-    }
-
-    /// Returns the body as JSON.
-    ///
-    /// # Panics
-    /// When the body is not JSON.
-    pub fn json(&self) -> Value {
-        serde_json::from_slice(&self.body)
-            .unwrap_or_else(|error| panic!("no JSON ({error}): {}", self.text()))
-    }
-}
 
 /// A member's client URL and a connection pool. Clones share the pool.
 #[derive(Debug, Clone)]
 pub struct Endpoint {
     /// The member's id.
     pub id: u64,
-    base: String,
-    client: Client,
+    pub(super) inner: crate::Endpoint,
 }
 
 impl Endpoint {
     /// Returns an endpoint with a connection pool of its own.
     pub fn new(id: u64, port: u16) -> Self {
-        let client = Client::builder()
-            .no_proxy()
-            .redirect(Policy::none())
-            .timeout(CLIENT_TIMEOUT)
-            .build()
-            .expect("a client without certificates has nothing that could fail");
-        Self { id, base: format!("http://127.0.0.1:{port}"), client }
+        Self::with_tls(id, port, None)
     }
 
     /// Returns an endpoint that speaks https, with these settings.
     pub fn secure(id: u64, port: u16, tls: rustls::ClientConfig) -> Self {
-        let client = Client::builder()
-            .no_proxy()
-            .redirect(Policy::none())
-            .timeout(CLIENT_TIMEOUT)
-            .tls_backend_preconfigured(tls)
-            .build()
-            .expect("the settings are complete");
-        Self { id, base: format!("https://127.0.0.1:{port}"), client }
+        Self::with_tls(id, port, Some(tls))
+    }
+
+    fn with_tls(id: u64, port: u16, tls: Option<rustls::ClientConfig>) -> Self {
+        let address = (Ipv4Addr::LOCALHOST, port).into();
+        Self { id, inner: must(crate::Endpoint::with_tls(id, address, CLIENT_TIMEOUT, tls)) }
     }
 
     /// Returns the member's client URL.
     pub fn url(&self) -> &str {
-        &self.base
+        self.inner.url()
     }
 
     /// Sends one request, without retries.
@@ -85,16 +49,13 @@ impl Endpoint {
         path: &str,
         body: impl Into<Body>,
     ) -> Result<Reply, reqwest::Error> {
-        let url = format!("{}{path}", self.base);
-        let response = self.client.request(method, url).body(body).send().await?;
-        let status = response.status().as_u16();
-        let headers = response.headers().clone();
-        Ok(Reply { status, headers, body: response.bytes().await?.to_vec() })
+        self.inner.request(method, path, body).await
     }
 
     /// Retries a request until the response is neither "try again" (429, 503) nor "unknown" (504).
     /// A leader change on a slow machine may cause both. The request must be idempotent.
     ///
+    /// # Panics
     /// When no such response arrives before the deadline.
     pub async fn ask(&self, method: Method, path: &str, body: &str) -> Reply {
         let what = format!("a settled answer of member {} to {method} {path}", self.id);
@@ -154,8 +115,7 @@ impl Endpoint {
 
     /// Returns `/-/status`, or `None` without a response.
     pub async fn try_status(&self) -> Option<Value> {
-        let reply = self.request(Method::GET, "/-/status", "").await.ok()?;
-        (reply.status == 200).then(|| reply.json())
+        self.inner.status().await
     }
 
     /// Returns a numeric field of `/-/status`.
@@ -209,9 +169,6 @@ impl Endpoint {
 
     /// Returns the values that all replicas must agree on: applied index, revision and state hash.
     pub async fn state(&self) -> Option<(u64, u64, String)> {
-        let reply = self.request(Method::GET, "/-/hash", "").await.ok()?;
-        let state: Value = serde_json::from_slice(&reply.body).ok()?;
-        let hash = state.get("hash")?.to_string();
-        Some((state["applied_index"].as_u64()?, state["revision"].as_u64()?, hash))
+        self.inner.state().await.map(|state| (state.applied_index, state.revision, state.hash))
     }
 }

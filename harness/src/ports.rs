@@ -1,11 +1,10 @@
 //! Reserves ports on 127.0.0.1 for this process, also while a member is down.
 
 use std::{
+    io::{Error, Result},
     net::TcpListener,
     sync::{Mutex, PoisonError},
 };
-
-use crate::{Failure, Result};
 
 /// First port. All ports are below the ephemeral range, from which an outgoing connection could
 /// otherwise take the port of a stopped member.
@@ -43,7 +42,7 @@ pub fn free_port() -> Result<u16> {
     // A lock because tests of one process run concurrently. The last block is in use. A long run
     // takes several blocks, and keeps all of them reserved.
     static BLOCKS_TAKEN: Mutex<Vec<Block>> = Mutex::new(Vec::new());
-    let none = || Failure::failed("there is no free port left between 13000 and 30999");
+    let none = || Error::other("there is no free port left between 13000 and 30999");
     let mut blocks = BLOCKS_TAKEN.lock().unwrap_or_else(PoisonError::into_inner);
     loop {
         if let Some(block) = blocks.last_mut() {

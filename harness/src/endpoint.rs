@@ -1,11 +1,15 @@
 //! HTTP client of one member.
 
-use std::{net::SocketAddr, time::Duration};
+use std::{
+    io::{Error, Result},
+    net::SocketAddr,
+    time::Duration,
+};
 
 use reqwest::{Body, Client, Method, RequestBuilder, header::HeaderMap, redirect::Policy};
 use serde_json::Value;
 
-use crate::{Failure, Result, report::During};
+use crate::during;
 
 /// HTTP response.
 #[derive(Debug)]
@@ -22,6 +26,15 @@ impl Reply {
     /// Returns the body as text, for messages.
     pub fn text(&self) -> String {
         String::from_utf8_lossy(&self.body).into_owned()
+    }
+
+    /// Returns the body as JSON.
+    ///
+    /// # Panics
+    /// When the body is not JSON.
+    pub fn json(&self) -> Value {
+        serde_json::from_slice(&self.body)
+            .unwrap_or_else(|error| panic!("no JSON ({error}): {}", self.text()))
     }
 
     /// Returns a header that is a number, with or without quotes.
@@ -47,6 +60,9 @@ pub struct Endpoint {
     /// The member's ID.
     pub id: u64,
     address: SocketAddr,
+    url: String,
+    timeout: Duration,
+    tls: Option<rustls::ClientConfig>,
     client: Client,
 }
 
@@ -56,14 +72,36 @@ impl Endpoint {
     /// # Errors
     /// When the client cannot be built.
     pub fn new(id: u64, address: SocketAddr, timeout: Duration) -> Result<Self> {
-        let client = Client::builder()
+        Self::with_tls(id, address, timeout, None)
+    }
+
+    /// Like [`new`](Self::new), and speaks https if there are TLS settings.
+    ///
+    /// # Errors
+    /// When the client cannot be built.
+    pub fn with_tls(
+        id: u64,
+        address: SocketAddr,
+        timeout: Duration,
+        tls: Option<rustls::ClientConfig>,
+    ) -> Result<Self> {
+        let builder = Client::builder()
             .no_proxy()
             .redirect(Policy::none())
             .connect_timeout(timeout)
-            .timeout(timeout)
-            .build()
-            .during("make an HTTP client")?;
-        Ok(Self { id, address, client })
+            .timeout(timeout);
+        let (scheme, builder) = match tls.clone() {
+            Some(tls) => ("https", builder.tls_backend_preconfigured(tls)),
+            // Without a list of its own, every client would load the system's certificates.
+            None => ("http", builder.tls_certs_only([])),
+        };
+        let client = builder.build().map_err(during("make an HTTP client"))?;
+        Ok(Self { id, address, url: format!("{scheme}://{address}"), timeout, tls, client })
+    }
+
+    /// Returns the same endpoint with an empty connection pool.
+    pub(crate) fn reconnected(&self) -> Result<Self> {
+        Self::with_tls(self.id, self.address, self.timeout, self.tls.clone())
     }
 
     /// Returns the address of the client port.
@@ -72,8 +110,8 @@ impl Endpoint {
     }
 
     /// Returns the member's client URL, without a trailing slash.
-    pub fn url(&self) -> String {
-        format!("http://{}", self.address)
+    pub fn url(&self) -> &str {
+        &self.url
     }
 
     /// Builds a request, to which the caller may add headers.
@@ -143,10 +181,10 @@ impl Endpoint {
     /// When the response is not 200.
     pub async fn defragment(&self) -> Result<()> {
         let path = "/v3/maintenance/defragment";
-        let reply = self.request(Method::POST, path, "{}").await.during(path)?;
+        let reply = self.request(Method::POST, path, "{}").await.map_err(during(path))?;
         match reply.status {
             200 => Ok(()),
-            status => Err(Failure::failed(format!("{path}: {status} {}", reply.text()))),
+            status => Err(Error::other(format!("{path}: {status} {}", reply.text()))),
         }
     }
 }

@@ -8,7 +8,7 @@ use std::{
 };
 
 use nix::{
-    sys::{prctl, signal::Signal},
+    sys::signal::{SigHandler, Signal, signal},
     unistd::{getpid, getppid},
 };
 
@@ -17,7 +17,7 @@ struct Job {
     started: mpsc::Sender<io::Result<Child>>,
 }
 
-/// Starts a child process that is killed when this process ends, however that happens.
+/// Starts a child process. On Linux it is killed when this process ends, however that happens.
 ///
 /// # Errors
 /// When the process cannot be started.
@@ -26,14 +26,18 @@ pub fn spawn(mut command: Command) -> io::Result<Child> {
     // long as this process starts all children.
     static SPAWNER: OnceLock<Mutex<mpsc::Sender<Job>>> = OnceLock::new();
     let parent = getpid();
-    let die_with_parent = move || {
-        prctl::set_pdeathsig(Signal::SIGKILL)?;
+    let prepare = move || {
+        // A parent that was started with nohup would have its children ignore SIGHUP.
+        // SAFETY: `signal` is async-signal-safe, and no handler is installed.
+        unsafe { signal(Signal::SIGHUP, SigHandler::SigDfl) }?;
+        #[cfg(target_os = "linux")]
+        nix::sys::prctl::set_pdeathsig(Signal::SIGKILL)?;
         // The parent may have ended before the line above.
         if getppid() == parent { Ok(()) } else { Err(io::Error::other("the parent has ended")) }
     };
     // SAFETY: between fork and exec only system calls are made, and nothing is
     // allocated unless it fails.
-    unsafe { command.pre_exec(die_with_parent) };
+    unsafe { command.pre_exec(prepare) };
     let (started, answer) = mpsc::channel();
     let spawner = SPAWNER.get_or_init(|| {
         let (jobs, queue) = mpsc::channel::<Job>();

@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeMap,
     fs::{self, File},
-    io::{Read, Seek, SeekFrom},
+    io::{Error, Read, Result, Seek, SeekFrom},
     net::{IpAddr, Ipv4Addr, SocketAddr},
     os::{fd::OwnedFd, unix::process::CommandExt},
     path::{Path, PathBuf},
@@ -12,20 +12,20 @@ use std::{
     time::{Duration, Instant},
 };
 
+#[cfg(target_os = "linux")]
 use nix::{
     sched::{CloneFlags, setns},
-    sys::{
-        signal::{Signal, kill},
-        wait::{Id, WaitPidFlag, WaitStatus, waitid},
-    },
+    sys::wait::{Id, WaitPidFlag, WaitStatus, waitid},
+};
+use nix::{
+    sys::signal::{Signal, kill},
     unistd::Pid,
 };
 
-use super::{DEADLINE, Endpoint, POLL, free_port, spawn};
-use crate::{Failure, Result, report::During};
+use crate::{DEADLINE, Endpoint, POLL, clean_command, during, free_port, spawn};
 
 /// Number of log lines that a failure shows.
-const TAIL_LINES: usize = 40;
+const TAIL_LINES: usize = 60;
 
 /// HTTP timeout for a member: longer than any request timeout that is set here.
 const ANSWER_LIMIT: Duration = Duration::from_secs(20);
@@ -92,7 +92,7 @@ impl Member {
             binary: binary.to_owned(),
             flags: BTreeMap::new(),
             environment: BTreeMap::new(),
-            data_dir: dir.join("data"),
+            data_dir: PathBuf::new(),
             // Named by port too, because members of different clusters may share directory and ID.
             log_path: dir.join(format!("member-{id}-{}.log", place.client_port)),
             place,
@@ -105,6 +105,7 @@ impl Member {
         member.set("--host", member.place.host.to_string());
         member.set("--port", member.place.client_port.to_string());
         member.set("--cluster", format!("{id}={}", member.peer_url()));
+        member.set_data_dir(&dir.join("data"));
         member.set("--heartbeat-interval", "50ms");
         member.set("--election-timeout", "500ms");
         Ok(member)
@@ -147,6 +148,7 @@ impl Member {
     /// Sets `--data-dir` for the next start. The member's own directory is below it.
     pub fn set_data_dir(&mut self, data_dir: &Path) {
         data_dir.clone_into(&mut self.data_dir);
+        self.set("--data-dir", data_dir.display().to_string());
     }
 
     /// Returns the member's own data directory.
@@ -169,6 +171,11 @@ impl Member {
         &self.endpoint
     }
 
+    /// Replaces the HTTP client, for one with TLS or another timeout.
+    pub fn set_endpoint(&mut self, endpoint: Endpoint) {
+        self.endpoint = endpoint;
+    }
+
     /// Returns the process ID, if there is a process.
     pub fn pid(&self) -> Option<u32> {
         self.child.as_ref().map(Child::id)
@@ -185,45 +192,64 @@ impl Member {
         self.paused
     }
 
-    /// Starts the process. It is killed when this process ends.
-    ///
-    /// # Errors
-    /// When the member already runs or cannot be started.
-    pub fn start(&mut self) -> Result<()> {
-        if self.child.is_some() {
-            return Err(Failure::failed(format!("member {} runs already", self.id)));
-        }
-        let log = File::options().create(true).append(true).open(&self.log_path);
-        let log = log.during(format_args!("open the log {}", self.log_path.display()))?;
-        self.log_start = log.metadata().during("the size of a log")?.len();
-        let mut command = Command::new(&self.binary);
+    /// Returns the command that starts the member. A `wrapper`, unless empty, is a program and its
+    /// arguments, and gets the member's command line after them.
+    pub fn command(&self, wrapper: &[&str]) -> Command {
+        let mut command = match wrapper {
+            [] => clean_command(&self.binary),
+            [program, arguments @ ..] => {
+                let mut command = clean_command(program);
+                command.args(arguments).arg(&self.binary);
+                command
+            }
+        };
         for (option, value) in &self.flags {
             command.arg(option).args(value);
-        }
-        command.arg("--data-dir").arg(&self.data_dir);
-        for (name, _) in std::env::vars_os() {
-            if name.to_string_lossy().starts_with("METASTORE_") {
-                command.env_remove(name);
-            }
         }
         command.env("RUST_BACKTRACE", "1").envs(&self.environment);
         if let Some(directory) = self.log_path.parent() {
             // A relative path, used by mistake, must not leave the directory.
             command.current_dir(directory);
         }
-        // A separate process group: Ctrl-C reaches only this process, which then ends the member.
-        command.process_group(0);
-        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
-        if let Some(namespace) = self.place.namespace.clone() {
-            let enter = move || Ok(setns(&namespace, CloneFlags::CLONE_NEWNET)?);
-            // SAFETY: between fork and exec only a system call is made.
-            unsafe { command.pre_exec(enter) };
+        command
+    }
+
+    /// Starts the process. It is killed when this process ends.
+    ///
+    /// # Errors
+    /// When the member already runs or cannot be started.
+    pub fn start(&mut self) -> Result<()> {
+        self.start_command(self.command(&[]))
+    }
+
+    /// Like [`start`](Self::start), with any command as the member's process.
+    ///
+    /// # Errors
+    /// When the member already runs or cannot be started.
+    pub fn start_command(&mut self, mut command: Command) -> Result<()> {
+        if self.child.is_some() {
+            return Err(Error::other(format!("member {} runs already", self.id)));
         }
-        let what = format!("start {}", self.binary.display());
-        self.child = Some(spawn(command).during(what)?);
+        let log = File::options().create(true).append(true).open(&self.log_path);
+        let log = log.map_err(during(format!("open the log {}", self.log_path.display())))?;
+        self.log_start = log.metadata().map_err(during("the size of a log"))?.len();
+        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
+        #[cfg(target_os = "linux")]
+        {
+            // With a process group of its own, Ctrl-C reaches only this process, which then ends
+            // the member.
+            command.process_group(0);
+            if let Some(namespace) = self.place.namespace.clone() {
+                let enter = move || Ok(setns(&namespace, CloneFlags::CLONE_NEWNET)?);
+                // SAFETY: between fork and exec only a system call is made.
+                unsafe { command.pre_exec(enter) };
+            }
+        }
+        let what = format!("start {}", command.get_program().display());
+        self.child = Some(spawn(command).map_err(during(what))?);
         self.paused = false;
         // Pooled connections to the previous process would fail.
-        self.endpoint = Endpoint::new(self.id, self.endpoint.address(), ANSWER_LIMIT)?;
+        self.endpoint = self.endpoint.reconnected()?;
         Ok(())
     }
 
@@ -236,13 +262,11 @@ impl Member {
         while !self.endpoint.is_ready().await {
             if let Some(status) = self.ended()? {
                 let (id, log) = (self.id, self.log_tail());
-                return Err(Failure::failed(format!(
-                    "member {id} ended ({status}) unready:\n{log}"
-                )));
+                return Err(Error::other(format!("member {id} ended ({status}) unready:\n{log}")));
             }
             if start.elapsed() >= DEADLINE {
                 let (id, log) = (self.id, self.log_tail());
-                return Err(Failure::failed(format!("member {id} stays unready:\n{log}")));
+                return Err(Error::other(format!("member {id} stays unready:\n{log}")));
             }
             tokio::time::sleep(POLL).await;
         }
@@ -276,14 +300,14 @@ impl Member {
         let start = Instant::now();
         loop {
             if self.child.is_none() {
-                return Err(Failure::failed(format!("member {} is down", self.id)));
+                return Err(Error::other(format!("member {} is down", self.id)));
             }
             if let Some(status) = self.ended()? {
                 return Ok(status.code());
             }
             if start.elapsed() >= limit {
                 let (id, log) = (self.id, self.log_tail());
-                return Err(Failure::failed(format!("member {id} runs after {limit:?}:\n{log}")));
+                return Err(Error::other(format!("member {id} runs after {limit:?}:\n{log}")));
             }
             tokio::time::sleep(POLL).await;
         }
@@ -309,10 +333,14 @@ impl Member {
         Ok(())
     }
 
-    fn signal(&self, signal: Signal) -> Result<()> {
+    /// Sends the process a signal.
+    ///
+    /// # Errors
+    /// When the member is down.
+    pub fn signal(&self, signal: Signal) -> Result<()> {
         let pid = self.pid().and_then(|pid| i32::try_from(pid).ok());
-        let down = || Failure::failed(format!("member {} is down", self.id));
-        kill(Pid::from_raw(pid.ok_or_else(down)?), signal).during(format_args!("send {signal}"))
+        let down = || Error::other(format!("member {} is down", self.id));
+        kill(Pid::from_raw(pid.ok_or_else(down)?), signal).map_err(during(format!("send {signal}")))
     }
 
     /// Returns the exit status if the process has exited since the last call.
@@ -321,7 +349,7 @@ impl Member {
     /// When the system does not report the status.
     pub fn ended(&mut self) -> Result<Option<ExitStatus>> {
         let Some(child) = &mut self.child else { return Ok(None) };
-        let status = child.try_wait().during("ask for the exit status")?;
+        let status = child.try_wait().map_err(during("ask for the exit status"))?;
         if status.is_some() {
             self.child = None;
             self.paused = false;
@@ -334,12 +362,14 @@ impl Member {
     ///
     /// # Errors
     /// When the system does not report the status.
+    #[cfg(target_os = "linux")]
     pub fn is_up(&self) -> Result<bool> {
         let Some(pid) = self.pid().and_then(|pid| i32::try_from(pid).ok()) else {
             return Ok(false);
         };
         let flags = WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT;
-        let status = waitid(Id::Pid(Pid::from_raw(pid)), flags).during("look at a process")?;
+        let status =
+            waitid(Id::Pid(Pid::from_raw(pid)), flags).map_err(during("look at a process"))?;
         Ok(status == WaitStatus::StillAlive)
     }
 
@@ -373,10 +403,10 @@ impl Member {
     /// When the process runs, or the system refuses.
     pub fn wipe(&mut self) -> Result<()> {
         if self.child.is_some() {
-            return Err(Failure::failed(format!("member {} runs", self.id)));
+            return Err(Error::other(format!("member {} runs", self.id)));
         }
         if self.data().exists() {
-            fs::remove_dir_all(self.data()).during("remove a member's data")?;
+            fs::remove_dir_all(self.data()).map_err(during("remove a member's data"))?;
         }
         Ok(())
     }

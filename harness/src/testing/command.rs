@@ -1,16 +1,13 @@
 //! Runs commands of the program that end by themselves.
 
-use std::process::{Command, Output};
+use std::process::Output;
+
+use super::binary;
+use crate::clean_command;
 
 /// Runs a command of the program to its end.
 pub fn metastore(arguments: &[&str]) -> Output {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_metastore"));
-    for (name, _) in std::env::vars_os() {
-        if name.to_string_lossy().starts_with("METASTORE_") {
-            command.env_remove(name);
-        }
-    }
-    command.args(arguments).output().expect("the program starts")
+    clean_command(binary()).args(arguments).output().expect("the program starts")
 }
 
 /// Runs a command that must succeed. Returns its standard output.
