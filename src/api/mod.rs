@@ -152,7 +152,8 @@ impl Api {
             metrics.clone(),
             logger.clone(),
         );
-        let http = http::Api::new(handle, limits.clone(), reads, metrics.clone(), logger);
+        let http =
+            http::Api::new(handle, limits.clone(), reads, etcd.denials(), metrics.clone(), logger);
         let gate = Gate::new(&limits, ReadAhead::new(http.bodies(), &limits), metrics);
         let gateway = gateway::Gateway::new(etcd.clone(), http.bodies(), &limits);
         Self { access, gate, protocols: Arc::new(Protocols { http, etcd, gateway }) }

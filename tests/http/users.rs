@@ -161,7 +161,7 @@ async fn a_watch_without_a_user_ends_when_users_are_enforced() {
     enable_users(port).await;
     port.send("PUT", "/a", &[LOGIN], b"private").await.is(204);
     let mut sent = String::new();
-    while let Some(chunk) = watch.chunk().await {
+    while let Some(chunk) = watch.chunk().await.filter(|chunk| !chunk.is_empty()) {
         sent += &String::from_utf8_lossy(&chunk);
         assert!(!sent.contains("private"), "{sent}");
     }

@@ -228,6 +228,13 @@ impl Identities {
         }
     }
 
+    /// Returns whether a signed token is older than the last change of users or roles. Repeating the
+    /// request would not help then.
+    pub(super) fn is_outdated(&self, credentials: &Credentials, requester: &Requester) -> bool {
+        matches!((credentials, &*self.tokens), (Credentials::Token(_), Tokens::Jwt(_)))
+            && requester.revision < self.handle.auth_stamp()
+    }
+
     /// Returns the user of a simple token: secret letters, a dot, and the index of the log entry
     /// that granted it.
     async fn user_of(&self, token: &str) -> Result<Requester, Unidentified> {

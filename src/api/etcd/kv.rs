@@ -174,6 +174,7 @@ impl Etcd {
         let CompactionRequest { revision, physical } = request;
         // A negative revision is before any data, and so counts as compacted.
         let revision = u64::try_from(revision).map_err(|_| Error::Compacted)?;
+        self.confirm_admin().await?;
         let (_, store_revision) = self.submit(Op::Compact(Compact { revision })).await?;
         if physical {
             // This member must first have applied the compaction itself.

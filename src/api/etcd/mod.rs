@@ -48,7 +48,7 @@ use crate::{
     error::{Fatal, Rejected},
     machine::{Ruled, View},
     metrics::Metrics,
-    net::{body_guard::holding, identity::Origin},
+    net::body_guard::holding,
     node::Handle,
     proto::{Refused, command::Op, etcdserverpb::ResponseHeader, outcome::Result as Is},
     storage::rocks::RocksEngine,
@@ -287,6 +287,11 @@ impl Calls {
         Self { etcd, bodies, kv, routes }
     }
 
+    /// Returns the log of denied requests, which all protocols share.
+    pub(super) fn denials(&self) -> Denials {
+        self.etcd.shared.denials.clone()
+    }
+
     /// Returns whether permissions are enforced.
     pub(super) fn is_auth_enabled(&self) -> bool {
         self.etcd.handle().auth_stamp() != 0
@@ -306,7 +311,8 @@ impl Calls {
         let requester = match self.admit(method, &mut request).await {
             Ok(requester) => requester,
             Err(status) => {
-                self.note_denial(method, &Requester::default(), origin, &status);
+                let requester = request.extensions_mut().remove().unwrap_or_default();
+                self.etcd.note_denial(method.path, &requester, origin, &status);
                 return refusal(status);
             }
         };
@@ -317,14 +323,14 @@ impl Calls {
             true => {
                 let answered = self.kv.answer(method.path, request, requester.clone()).await;
                 answered.unwrap_or_else(|status| {
-                    self.note_denial(method, &requester, origin, &status);
+                    self.etcd.note_denial(method.path, &requester, origin, &status);
                     refusal(status)
                 })
             }
             false => {
                 let Ok(response) = self.routes.clone().call(request).await;
                 if let Some(status) = Status::from_header_map(response.headers()) {
-                    self.note_denial(method, &requester, origin, &status);
+                    self.etcd.note_denial(method.path, &requester, origin, &status);
                 }
                 encoded_aside(response.map(Body::new)).await
             }
@@ -340,22 +346,6 @@ impl Calls {
 }
 
 impl Calls {
-    /// Logs and counts an error that concerns the user or the permissions.
-    fn note_denial(
-        &self,
-        method: Method,
-        requester: &Requester,
-        origin: Option<Origin>,
-        status: &Status,
-    ) {
-        let is_denied = matches!(status.code(), Code::PermissionDenied | Code::Unauthenticated)
-            || status.message() == Error::UserEmpty.text();
-        if is_denied {
-            let denials = &self.etcd.shared.denials;
-            denials.note(requester.name(), None, method.path, origin, status.message());
-        }
-    }
-
     /// Identifies the user who sent a call, and checks what the method needs from everybody. Puts the
     /// user into the extensions of the request. The messages of a stream are checked one by one, so
     /// its extensions get the credentials.
@@ -383,8 +373,8 @@ impl Calls {
                 Needs::User => auth.check_caller(caller.as_ref()),
                 Needs::Nothing | Needs::Service => Ok(()),
             };
-            checked.map_err(|refused| self.etcd.refused(refused))?;
             request.extensions_mut().insert(requester.clone());
+            checked.map_err(|refused| self.etcd.refused(refused))?;
             Ok(requester)
         })
         .await

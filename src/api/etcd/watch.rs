@@ -26,6 +26,7 @@ use super::{
 };
 use crate::{
     api::auth::Credentials,
+    net::identity::Origin,
     node::{WatchControl, WatchNotices},
     proto::{
         KeyRange,
@@ -36,6 +37,9 @@ use crate::{
     },
     watch::{Events, Notice, Refusal, Spec},
 };
+
+/// Path of the only call.
+const PATH: &str = "/etcdserverpb.Watch/Watch";
 
 /// Watch id in responses for a watch that was not created, or for a whole stream.
 const NO_WATCH: i64 = -1;
@@ -76,12 +80,13 @@ impl Service<http::Request<Body>> for WatchServer {
 impl WatchServer {
     /// Opens a stream of watches.
     fn open(&self, request: http::Request<Body>) -> Result<http::Response<Body>, Status> {
-        if request.uri().path() != "/etcdserverpb.Watch/Watch" {
+        if request.uri().path() != PATH {
             return Err(Status::unimplemented(""));
         }
         let encoding = encoding(request.headers())?;
         let decoder = ProstCodec::<WatchResponse, WatchRequest>::default().decoder();
         let most = Some(self.max_request_bytes);
+        let origin = request.extensions().get().copied();
         let credentials = request.extensions().get().cloned().unwrap_or(Credentials::None);
         let requests = Streaming::new_request(decoder, request.into_body(), encoding, most);
         let etcd = self.etcd.clone();
@@ -94,6 +99,7 @@ impl WatchServer {
             watches: Watches::default(),
             ready: VecDeque::new(),
             credentials,
+            origin,
             etcd,
         };
         // The consumer of the responses drives this stream (backpressure): while the client takes
@@ -123,6 +129,7 @@ struct WatchSession {
     ready: VecDeque<EncodedWatchResponse>,
     /// Credentials with which the client opened the stream.
     credentials: Credentials,
+    origin: Option<Origin>,
     etcd: Etcd,
 }
 
@@ -202,11 +209,10 @@ impl WatchSession {
         if self.etcd.handle().auth_stamp() == 0 || mutant!(WatchUnchecked) {
             return Ok(());
         }
-        let etcd = self.etcd.acting_for(self.etcd.identify(&self.credentials).await?);
         let Spec { key, range_end, .. } = spec(create, 0);
-        let view = etcd.view()?;
         // The watch begins with later changes, so no read has to be confirmed.
-        etcd.may_read(&view, &key, &range_end).map(drop)
+        let check = |etcd: &Etcd| etcd.may_read(&etcd.view()?, &key, &range_end).map(drop);
+        self.etcd.check_message(PATH, &self.credentials, self.origin, check).await
     }
 
     /// Rejects an invalid watch. The stream continues.

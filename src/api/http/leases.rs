@@ -175,9 +175,12 @@ pub(super) async fn get(api: &Api, id: i64, head: &Parts) -> Result<Response, Re
     options::none(head.uri.query())?;
     let time = known(id, api.handle.lease_time(id).await?)?;
     let view = api.handle.read().await?;
-    api.check_lease(&view, Right::Read, id)?;
+    let requester = api.requester.clone();
     let read = move || {
         let keys = view.lease_keys(id)?;
+        if let Err(refused) = requester.may_see(view.auth(), &keys) {
+            return Ok(Err(refused));
+        }
         let keys = keys.iter().map(|key| Key(key)).collect();
         Ok(Ok(json(StatusCode::OK, &time_view(id, &time, Some(keys)))))
     };

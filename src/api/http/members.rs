@@ -129,27 +129,28 @@ pub(super) async fn set_peer_url(
     let body = api.bodies.read(head, body, MAX_BODY_BYTES).await?;
     let NewPeerUrl { peer_url } = from_json(&body.bytes, "{\"peer_url\":\"http://host:port\"}")?;
     let peer_url = normalized(&peer_url)?;
-    changed(api.submit(Op::SetPeerUrl(SetPeerUrl { id, peer_url })).await?)?;
+    changed(api.submit_as_admin(Op::SetPeerUrl(SetPeerUrl { id, peer_url })).await?)?;
     Ok(bodiless(StatusCode::NO_CONTENT))
 }
 
 /// DELETE /-/members/{id}
 pub(super) async fn remove(api: &Api, id: u64, head: &Parts) -> Result<Response, Refusal> {
     options::none(head.uri.query())?;
-    changed(api.submit(Op::RemoveMember(RemoveMember { id })).await?)?;
+    changed(api.submit_as_admin(Op::RemoveMember(RemoveMember { id })).await?)?;
     Ok(bodiless(StatusCode::NO_CONTENT))
 }
 
 /// POST /-/members/{id}/promote
 pub(super) async fn promote(api: &Api, id: u64, head: &Parts) -> Result<Response, Refusal> {
     options::none(head.uri.query())?;
-    changed(api.submit(Op::PromoteMember(PromoteMember { id })).await?)?;
+    changed(api.submit_as_admin(Op::PromoteMember(PromoteMember { id })).await?)?;
     Ok(bodiless(StatusCode::NO_CONTENT))
 }
 
 /// POST /-/leader/{id}: transfers leadership. Answers once that member is the leader.
 pub(super) async fn transfer_leader(api: &Api, id: u64, head: &Parts) -> Result<Response, Refusal> {
     options::none(head.uri.query())?;
+    api.confirm_admin().await?;
     api.handle.transfer_leader(id).await?;
     Ok(bodiless(StatusCode::NO_CONTENT))
 }
@@ -163,7 +164,7 @@ async fn submit_new(api: &Api, new: NewMember) -> Result<Member, Refusal> {
         peer_url: normalized(&new.peer_url)?,
         promote_when_caught_up: !new.learner,
     };
-    changed(api.submit(Op::AddMember(add)).await?)
+    changed(api.submit_as_admin(Op::AddMember(add)).await?)
 }
 
 /// Returns the members including `added`, which this node may not have applied yet.

@@ -34,7 +34,7 @@ use tokio::sync::Semaphore;
 
 use super::{
     Limits, Routed,
-    auth::{Credentials, Denials, Identities, ReadGrant, Requester},
+    auth::{Credentials, Denials, Identities, ReadGrant, Requester, Unidentified},
     http::target::{Needs, Target},
     reads::{AnswerMemory, NoRoom, ReadSlot, Reads, stop_node},
 };
@@ -96,10 +96,10 @@ impl Api {
         handle: Handle,
         limits: Limits,
         reads: Reads,
+        denials: Denials,
         metrics: Metrics,
         logger: Logger,
     ) -> Self {
-        let denials = Denials::new(metrics.clone(), logger.clone());
         let shared = Arc::new(HttpState {
             identities: Identities::new(handle.clone(), limits.authentication),
             denials,
@@ -127,6 +127,20 @@ impl Api {
         Ok(submitted.inspect_err(|_| {
             self.metrics.proposals_failed.inc();
         })?)
+    }
+
+    /// Checks that the user is an administrator after everything that was acknowledged so far. When
+    /// the request arrived, a member that was starting or behind may not have known of any users.
+    async fn confirm_admin(&self) -> Result<(), Refusal> {
+        self.handle.catch_up().await?;
+        let view = self.handle.examine()?;
+        Ok(view.auth().get().check_admin(self.requester.caller().as_ref())?)
+    }
+
+    /// Submits a command that members also issue themselves, so that it is applied without a user.
+    async fn submit_as_admin(&self, op: Op) -> Result<Outcome, Refusal> {
+        self.confirm_admin().await?;
+        self.submit(op).await
     }
 
     /// Checks that the user may read a key or a range. The result must be confirmed after the read.
@@ -265,6 +279,9 @@ async fn permitted(
         }
         let requester = api.identities.identify(&credentials).await?;
         user = requester.name().map(str::to_owned);
+        if api.identities.is_outdated(&credentials, &requester) {
+            return Err(Unidentified::InvalidToken.into());
+        }
         let (auth, caller) = (api.handle.auth(), requester.caller());
         match needs {
             Needs::Admin => auth.check_admin(caller.as_ref())?,
@@ -274,7 +291,7 @@ async fn permitted(
     };
     let answer = answer.await;
     answer.map_err(|refusal| {
-        let refusal = refusal.for_user(user.as_deref(), head);
+        let refusal = refusal.for_user(user.as_deref(), head, needs == Needs::Admin);
         if refusal.is_denial() {
             let origin = head.extensions.get().copied();
             let request = format!("{} {route}", head.method);

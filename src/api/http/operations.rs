@@ -139,7 +139,7 @@ pub(super) async fn compact(api: &Api, head: &Parts, body: Body) -> Result<Respo
             "revisions start at 1; GET /-/status names the newest",
         ));
     }
-    let outcome = api.submit(Op::Compact(Compact { revision })).await?;
+    let outcome = api.submit_as_admin(Op::Compact(Compact { revision })).await?;
     match outcome.result {
         Some(Is::Done(_)) => {
             let mut response = bodiless(StatusCode::NO_CONTENT);

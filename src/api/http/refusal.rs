@@ -140,15 +140,16 @@ impl Refusal {
     }
 
     /// Adds to a denial who asked for what.
-    pub(super) fn for_user(mut self, user: Option<&str>, head: &Parts) -> Self {
+    pub(super) fn for_user(mut self, user: Option<&str>, head: &Parts, needs_root: bool) -> Self {
         if self.code == PERMISSION_DENIED {
             let (user, method) = (excerpt(user.unwrap_or_default()), &head.method);
             let path = excerpt(head.uri.path());
-            self.message = format!(
-                "user {user:?} has no permission to {method} {path}; an administrator can grant it \
-                 (etcdctl role grant-permission)"
-            )
-            .into();
+            let remedy = match needs_root {
+                true => "this needs the role root",
+                false => "an administrator can grant it (etcdctl role grant-permission)",
+            };
+            self.message =
+                format!("user {user:?} has no permission to {method} {path}; {remedy}").into();
         }
         self
     }

@@ -147,7 +147,14 @@ pub(super) async fn answer(
     // A watch that starts in the past has not reached this revision yet.
     let first = if start == 0 { writer.progress(revision) } else { writer.silence() };
     let handle = api.handle.clone();
-    let watching = WatchSession { writer, notices, telling: None, handle, _control: control };
+    let watching = WatchSession {
+        writer,
+        notices,
+        telling: None,
+        handle,
+        is_anonymous: api.requester.name().is_none(),
+        _control: control,
+    };
     let body = stream::unfold((Some(first), Some(watching)), async |(first, watching)| {
         let mut watching = watching?;
         if let Some(first) = first {
@@ -177,6 +184,8 @@ struct WatchSession {
     /// Changes that are partly written.
     telling: Option<EventCursor>,
     handle: Handle,
+    /// Whether the watch was opened without a user.
+    is_anonymous: bool,
     /// Dropping this ends the watch.
     _control: WatchControl,
 }
@@ -191,6 +200,10 @@ impl WatchSession {
             return (self.writer.silence(), true);
         };
         let end = |refusal: Refusal| (self.writer.end(&refusal), false);
+        // A member that joins serves watches before it has learned that users are enforced.
+        if self.is_anonymous && self.handle.auth_stamp() != 0 {
+            return end(Refused::UserEmpty.into());
+        }
         match notice {
             Some(Notice::Events { compacted, events, .. }) => {
                 (self.tell(EventCursor { events, compacted, next: 0 }), true)
