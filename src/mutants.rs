@@ -44,7 +44,7 @@ mutants! {
     /// A peer without a certificate is admitted, although the members have an authority.
     AdmitAnonymousPeer,
     // Consensus and the raft log.
-    /// The leader commits entries that only its own disk holds.
+    /// Entries are applied before they are committed.
     AcknowledgeBeforeCommit,
     /// The raft database is written without fsync.
     SkipFsync,
@@ -109,7 +109,7 @@ mutants! {
     // Reads.
     /// The leader serves reads by its lease, without a confirmation of its leadership.
     LeaseBasedRead,
-    /// The leader answers ReadIndex requests without heartbeats to a quorum.
+    /// Reads are served without a ReadIndex round.
     ReadWithoutRound,
     /// A read is served before its ReadIndex is applied.
     ReadBeforeApplied,
@@ -129,7 +129,7 @@ mutants! {
     AnswerBeforeApplied,
 
     // The state machine.
-    /// The data and the applied index are written in separate batches.
+    /// The applied index is written one batch later than its data.
     IndexApartFromData,
     /// A membership change is applied without storing the new members.
     ForgetMembers,
@@ -139,8 +139,8 @@ mutants! {
     DeleteRangeLeavesOne,
     /// Readers see the intermediate steps of a large deletion.
     ShowHalfDeletion,
-    /// The comparisons of a transaction see its own writes.
-    CompareAfterWrites,
+    /// A comparison takes the value of a missing key for empty.
+    MissingValueIsEmpty,
     /// A refused transaction keeps the writes from before its refusal.
     RefusedTxnKeepsWrites,
     /// The count of a truncated range response is the number of returned keys.

@@ -189,12 +189,6 @@ impl Keeper {
     fn ask(&mut self, asked: Asked, effects: &mut Vec<Effect>) {
         let reply = if self.term.is_none() {
             Reply::NotLeader
-        } else if mutant!(KeepAliveWithoutRound)
-            && self.phase == Phase::Active
-            && asked.question == Question::KeepAlive
-            && self.table.renew(asked.id, self.now) == Some(true)
-        {
-            Reply::Lease(self.table.full_time(asked.id))
         } else if self.requests.push(asked) {
             return;
         } else {
@@ -271,7 +265,11 @@ impl Keeper {
         if self.requests.wants_round() || (for_expiry && self.requests.may_begin()) {
             let round = self.next_number();
             self.requests.begin(round, self.now, for_expiry);
-            effects.push(Effect::Confirm(round));
+            mutant!(
+                KeepAliveWithoutRound,
+                effects.push(Effect::Confirm(round)),
+                self.confirmed(round, effects)
+            );
         }
     }
 

@@ -25,7 +25,7 @@ use super::{
 use crate::{
     error::Fatal,
     proto::{Alarms, AppliedState, FoundingRecord, LogPosition, Members},
-    storage::{Batch, BatchOp, Engine, Family, keys},
+    storage::{Batch, Engine, Family, keys},
     version::{APART, PROTOCOL},
 };
 
@@ -179,7 +179,11 @@ impl<E: Engine> StateMachine<E> {
             if let Some(alarms) = &alarms {
                 put_meta(&mut batch, keys::ALARMS, alarms.as_ref());
             }
-            put_meta(&mut batch, keys::APPLIED, &applied);
+            put_meta(
+                &mut batch,
+                keys::APPLIED,
+                mutant!(IndexApartFromData, &applied, &self.applied),
+            );
             if let Some(auth) = auth {
                 self.auth.set(Arc::new(auth));
             }
@@ -228,7 +232,7 @@ impl<E: Engine> StateMachine<E> {
     /// crash applies each entry exactly once.
     fn write(
         &mut self,
-        mut batch: Batch,
+        batch: Batch,
         mut applied: AppliedState,
         members: Option<Arc<Members>>,
         alarms: Option<Arc<Alarms>>,
@@ -240,12 +244,6 @@ impl<E: Engine> StateMachine<E> {
             self.epoch.begin_steps()
         } else {
             self.epoch.begin()
-        }
-        if mutant!(IndexApartFromData) {
-            let is_meta = |op: &BatchOp| matches!(op, BatchOp::Put(Family::Meta, ..));
-            let (meta, data) = batch.ops.into_iter().partition(is_meta);
-            self.store.write(Batch { ops: data }, point_from, false)?;
-            batch = Batch { ops: meta };
         }
         // 2. Write. A removed member leaves for good once it is told of its removal. So a membership
         // change must be durable before anybody learns of it.

@@ -54,12 +54,7 @@ pub(super) fn txn<R: Reader>(
     request: &TxnRequest,
     mut max_bytes: u64,
 ) -> Stopped<TxnResponse> {
-    let mut chosen = choose(&writes.moment(), request)?;
-    if mutant!(CompareAfterWrites) {
-        let mut ahead = writes.nested();
-        carry_out(&mut ahead, &chosen, &mut max_bytes.clone())?;
-        chosen = choose(&ahead.moment(), request)?;
-    }
+    let chosen = choose(&writes.moment(), request)?;
     if puts_what_it_deletes(&chosen) {
         // etcd refuses such a transaction, and so does the API. If the log has one nevertheless,
         // its deletions are not deferred.
@@ -139,8 +134,10 @@ fn holds<R: Reader>(moment: &ReadView<'_, R>, compare: &Compare) -> Stopped<bool
             return Ok(false);
         }
     }
-    let of_none =
-        || compare.target() != CompareTarget::Value && holds_of(compare, &KeyRecord::default());
+    let of_none = || {
+        (compare.target() != CompareTarget::Value || mutant!(MissingValueIsEmpty))
+            && holds_of(compare, &KeyRecord::default())
+    };
     Ok(found || of_none())
 }
 

@@ -309,7 +309,7 @@ impl<E: Engine> Replica<E> {
             return;
         }
         // 2. Record the evidence about the sender, even if the message is ignored below.
-        self.peer_durability(&message);
+        self.record_durable_state(&message);
         self.hear_answer(&message);
         // 3. Ignore requests that this member must not act on.
         let ignored = match message.get_msg_type() {
@@ -392,11 +392,11 @@ impl<E: Engine> Replica<E> {
             }
             let ids: Vec<RequestId> = batch.iter().filter_map(|it| it.command.id).collect();
             let askers: BTreeSet<u64> = batch.iter().filter_map(|queued| queued.asker).collect();
-            let commands = batch.into_iter().map(|queued| queued.command).collect();
-            let data = command::encode_payload_from(self.payload_version(), commands);
-            if mutant!(ProposeTwice) {
-                drop(self.node.propose(Vec::new(), data.clone()));
-            }
+            let commands: Vec<_> = batch.into_iter().map(|queued| queued.command).collect();
+            let data = command::encode_payload_from(
+                self.payload_version(),
+                mutant!(ProposeTwice, commands, [&commands[..]; 2].concat()),
+            );
             if self.node.propose(Vec::new(), data).is_ok() {
                 let index = self.node.raft.raft_log.last_index();
                 self.proposals.proposed(index, self.node.raft.term, ids);
@@ -431,10 +431,11 @@ impl<E: Engine> Replica<E> {
         // round silently. The reads keep waiting.
         let answers = raft.leader_id != 0 && (!self.leads() || raft.commit_to_current_term());
         if answers && let Some(context) = self.reads.begin_round(self.now) {
-            if mutant!(ReadWithoutRound) && self.leads() {
-                return self.reads.confirm(&context, raft.raft_log.committed);
-            }
-            self.node.read_index(context);
+            mutant!(
+                ReadWithoutRound,
+                self.node.read_index(context),
+                self.reads.confirm(&context, raft.raft_log.committed)
+            );
         }
         self.release_reads(effects);
     }

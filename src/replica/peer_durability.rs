@@ -72,7 +72,7 @@ impl<E: Engine> Replica<E> {
     }
 
     /// Records the durable state that a message implies for its sender.
-    pub(super) fn peer_durability(&mut self, message: &Message) {
+    pub(super) fn record_durable_state(&mut self, message: &Message) {
         let Message { from, to, term, index, reject, .. } = *message;
         if machine::member(&self.members, from).is_none() {
             return;

@@ -50,7 +50,11 @@ impl<E: Engine> Replica<E> {
             }
             // 3. Update the log in memory, which raft reads as soon as it advances.
             let number = ready.number();
-            let committed = ready.take_committed_entries();
+            let committed = mutant!(
+                AcknowledgeBeforeCommit,
+                ready.take_committed_entries(),
+                ready.entries().clone()
+            );
             let mut persist = Persist {
                 entries: ready.take_entries(),
                 sync: ready.must_sync() || self.persisting.written_commit() < change,
@@ -180,10 +184,6 @@ impl<E: Engine> Replica<E> {
             }
             if let Some(ready) = write.ready {
                 self.node.on_persist_ready(ready);
-            }
-            if mutant!(AcknowledgeBeforeCommit) && self.leads() {
-                let log = &mut self.node.raft.raft_log;
-                log.commit_to(log.persisted);
             }
             // 2. Replace the state machine, now that a restart would find the snapshot too.
             if let Some(position) = write.install {

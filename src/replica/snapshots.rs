@@ -111,9 +111,6 @@ impl<E: Engine> Replica<E> {
         let due = since >= self.options.snapshot_count || self.snapshots.appended > MAX_LOG_BYTES;
         if self.applied.index > 0 && (wanted || due) {
             self.snapshots.making = true;
-            if mutant!(TruncatePastDurable) {
-                drop(self.compact(self.applied.index, effects));
-            }
             effects.push(Effect::MakeSnapshot);
         }
     }
@@ -136,7 +133,14 @@ impl<E: Engine> Replica<E> {
         self.snapshots.appended = 0;
         let conf_state = machine::conf_state(&made.members);
         self.node.mut_store().offer_snapshot(made.position, conf_state);
-        self.compact(made.position.index.saturating_sub(tail), effects)
+        self.compact(
+            mutant!(
+                TruncatePastDurable,
+                made.position.index.saturating_sub(tail),
+                self.applied.index
+            ),
+            effects,
+        )
     }
 
     /// Compacts the log now that the state machine is durable up to `index`. Entries that every

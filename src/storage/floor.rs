@@ -92,9 +92,6 @@ impl Floor {
         let mut bounds = self.0.bounds.lock();
         bounds.past.written = bounds.past.written.max(revision);
         bounds.changes.written = bounds.changes.written.max(changes_from);
-        if mutant!(ForgetBeforeDurable) {
-            self.rise(&bounds);
-        }
     }
 
     /// Returns the floor that a family will have once the last compaction is durable. For

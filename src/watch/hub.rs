@@ -195,9 +195,6 @@ impl Hub {
         if revision > self.revision {
             self.revision = revision;
             self.recent.clear();
-            if mutant!(MissedCountsAsTold) {
-                self.told = revision;
-            }
         }
     }
 
@@ -423,7 +420,7 @@ impl Hub {
 
     /// Requests pages as long as watches need them.
     fn read_on(&mut self, effects: &mut Vec<Effect>) {
-        if self.told < self.revision && self.index.is_empty() {
+        if self.told < self.revision && (self.index.is_empty() || mutant!(MissedCountsAsTold)) {
             self.told = self.revision;
             self.recent.clear();
         }

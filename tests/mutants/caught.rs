@@ -116,7 +116,7 @@ impl Check {
             Self::ReplicaScripts => "replica_scripts",
             Self::Directory => "directory",
             Self::Comparison => "comparison",
-            Self::MarkedCorrupt => "accused",
+            Self::MarkedCorrupt => "corruption_alarm",
             Self::OwnWrites => "own_writes",
             Self::Users => "users",
             Self::PeerCertificate => "peer_certificate",
@@ -127,7 +127,7 @@ impl Check {
     fn of(mutant: Mutant) -> Self {
         match mutant {
             // Only the model checks the responses of transactions.
-            Mutant::CompareAfterWrites | Mutant::RefusedTxnKeepsWrites | Mutant::CountIsPage => {
+            Mutant::MissingValueIsEmpty | Mutant::RefusedTxnKeepsWrites | Mutant::CountIsPage => {
                 Self::MachineModel
             }
             // Leaders never propose such commands, but the state machine must still refuse them.
