@@ -5,6 +5,7 @@ package testserver
 
 import (
 	"bytes"
+	"crypto/tls"
 	"fmt"
 	"net"
 	"net/http"
@@ -37,18 +38,23 @@ func NewTestConfig(testing.TB) *embed.Config {
 }
 
 // RunEtcd starts a cluster, which stops with the test, and returns a client for it. The only
-// setting that it reads from the configuration is the interval of progress notifications. It
-// skips tests that require TLS, and does not limit the store's size.
+// settings that it reads from the configuration are the certificates of the client port and the
+// interval of progress notifications.
 func RunEtcd(t testing.TB, config *embed.Config) *kubernetes.Client {
 	t.Helper()
 	if config == nil {
 		config = NewTestConfig(t)
 	}
+	var secure *tls.Config
 	if !config.ClientTLSInfo.Empty() {
-		t.Skip("SKIPPED: there is no TLS yet")
+		var err error
+		if secure, err = config.ClientTLSInfo.ClientConfig(); err != nil {
+			t.Fatal(err)
+		}
 	}
-	urls := startCluster(t, config)
+	urls := startCluster(t, config, secure)
 	client, err := kubernetes.New(clientv3.Config{
+		TLS:         secure,
 		Endpoints:   urls,
 		DialTimeout: patience,
 		Logger:      zaptest.NewLogger(t, zaptest.Level(zapcore.ErrorLevel)),
@@ -65,7 +71,7 @@ func RunEtcd(t testing.TB, config *embed.Config) *kubernetes.Client {
 
 // startCluster returns the client URLs of as many members as METASTORE_MEMBERS says, once
 // all of them serve.
-func startCluster(t testing.TB, config *embed.Config) []string {
+func startCluster(t testing.TB, config *embed.Config, secure *tls.Config) []string {
 	t.Helper()
 	size := 1
 	if members := os.Getenv("METASTORE_MEMBERS"); members != "" {
@@ -88,10 +94,16 @@ func startCluster(t testing.TB, config *embed.Config) []string {
 			options = append(options,
 				"--watch-progress-notify-interval", fmt.Sprintf("%dms", interval.Milliseconds()))
 		}
+		if secure != nil {
+			files := config.ClientTLSInfo
+			options = append(options, "--cert-file", files.CertFile, "--key-file", files.KeyFile,
+				"--trusted-ca-file", files.TrustedCAFile)
+			clients[i] = strings.Replace(url, "http:", "https:", 1)
+		}
 		startMember(t, options)
 	}
 	for _, url := range clients {
-		for deadline := time.Now().Add(patience); !serves(url); time.Sleep(pause) {
+		for deadline := time.Now().Add(patience); !serves(url, secure); time.Sleep(pause) {
 			if time.Now().After(deadline) {
 				t.Fatalf("the member does not serve at %s", url)
 			}
@@ -137,8 +149,9 @@ func startMember(t testing.TB, options []string) {
 	})
 }
 
-func serves(url string) bool {
-	answer, err := http.Get(url + "/-/health")
+func serves(url string, secure *tls.Config) bool {
+	client := http.Client{Transport: &http.Transport{TLSClientConfig: secure, DisableKeepAlives: true}}
+	answer, err := client.Get(url + "/-/health")
 	if err != nil {
 		return false
 	}
