@@ -108,7 +108,7 @@ async fn corrupt_member_raises_an_alarm_stops_serving_and_can_be_replaced() {
         eventually(what, async || (alarms(cluster.http(*id)).await == expected).then_some(()))
             .await;
     }
-    let raised = |line: &str| line.contains(&format!("the state of member {damaged} is not"));
+    let raised = |line: &str| line.contains(&format!("the state of member {damaged} differs"));
     assert!(others.iter().any(|id| cluster.node(*id).log().lines().any(raised)));
     let http = cluster.http(damaged);
     refused(http, Method::GET, "/k7?consistency=stale").await;
