@@ -99,10 +99,10 @@ mod tests {
             given in vec((0_u8..20, 0_u8..20), 0..8),
             asked in (0_u8..20, 0_u8..20),
         ) {
-            let set: Ranges = given.iter().filter_map(|(a, b)| range(&[*a], &[*b, 1])).collect();
-            let holds = |key: u8| given.iter().any(|(a, b)| *a <= key && [key][..] < [*b, 1][..]);
+            let set: Ranges = given.iter().filter_map(|(a, b)| range(&[*a], &[*b + 1])).collect();
+            let holds = |key: u8| given.iter().any(|(a, b)| *a <= key && key <= *b);
             let (from, to) = asked;
-            if let Some(range) = range(&[from], &[to, 1]) {
+            if let Some(range) = range(&[from], &[to + 1]) {
                 prop_assert_eq!(set.cover(&range), (from..=to).all(holds));
             }
             for key in 0..20 {
