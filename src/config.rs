@@ -52,9 +52,8 @@ pub const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum of `--corruption-check-interval`: 31 days.
 pub const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(31 * 24 * 60 * 60);
 
-/// Minimum of `--watch-progress-notify-interval`, because the clock of watches counts whole
-/// seconds.
-pub const MIN_PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+/// Minimum of `--watch-progress-notify-interval`, as in etcd.
+pub const MIN_PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Retention policy for automatic compaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -213,7 +212,7 @@ impl Config {
         }
         Err(Fatal::new(
             format!("--watch-progress-notify-interval is {interval:?}"),
-            "use 1s to 24h; the default is 10m",
+            "use 100ms to 24h; the default is 10m",
         ))
     }
 

@@ -3,14 +3,20 @@
 //! Components hold a clone of [`Metrics`] and update it as they work. Values that the node's status
 //! already contains are passed as samples at each scrape.
 
+mod calls;
+mod etcd;
+mod keys;
+mod peers;
 mod plain_text;
+mod process;
+mod sample;
+mod sheet;
 mod status;
 
 use std::{
-    fs,
     ops::Deref,
     sync::{Arc, atomic::AtomicU64},
-    time::Duration,
+    time::{Duration, UNIX_EPOCH},
 };
 
 use prometheus_client::{
@@ -25,6 +31,15 @@ use prometheus_client::{
     registry::{Metric, Registry, Unit},
 };
 
+use process::{open_files, resident_bytes};
+use sheet::Sheet;
+
+pub use calls::{CallCounters, MessageCount, MethodCounters};
+pub use etcd::EtcdSample;
+pub use keys::{KeyCount, Tally};
+pub use peers::{PeerTraffic, Traffic};
+pub use process::max_open_files;
+pub use sample::Sample;
 pub use status::{NodeStatus, PeerStatus};
 
 pub use plain_text::{PLAIN_TEXT, from_open_metrics};
@@ -70,12 +85,49 @@ pub struct MetricSet {
     pub checks_undecided: Counter,
     /// Duration of the last hash of the whole state, in seconds; 0 before the first.
     pub state_hash_seconds: Gauge<f64, AtomicU64>,
+    /// Time to make a raft snapshot, in seconds.
+    pub snapshot_seconds: Histogram,
+    /// Counters of gRPC calls.
+    pub calls: CallCounters,
+    /// Number of keys.
+    pub keys: KeyCount,
+    /// Counts of other events.
+    pub activity: Activity,
+    /// Unix time of the start.
+    started_at: u64,
     http_seconds: Family<HttpLabels, Histogram>,
     grpc_seconds: Family<GrpcLabels, Histogram>,
     node: NodeGauges,
     databases: DatabaseGauges,
     process: ProcessGauges,
     registry: Registry,
+}
+
+/// Counts that get their names at each scrape.
+#[derive(Debug, Default)]
+pub struct Activity {
+    /// Times that this member has learned of a leader, after it knew another or none.
+    pub leader_changes: Counter,
+    /// Ticks of the leader that came more than a heartbeat interval late.
+    pub late_heartbeats: Counter,
+    /// Batches that were slow to apply.
+    pub slow_applies: Counter,
+    /// Linearizable reads of gRPC calls that failed.
+    pub failed_reads: Counter,
+    /// Keys written.
+    pub puts: Counter,
+    /// Keys deleted, except by deletions that take several batches.
+    pub deletions: Counter,
+    /// Requests for `/health` that succeeded.
+    pub healthy: Counter,
+    /// Requests for `/health` that failed.
+    pub unhealthy: Counter,
+    /// Open streams of watches.
+    pub watch_streams: Count,
+    /// Watches that are not synced.
+    pub slow_watches: Count,
+    /// Notices that their streams have not reported as taken.
+    pub queued_notices: Count,
 }
 
 /// Statistics of a RocksDB database at one moment.
@@ -145,6 +197,11 @@ impl Metrics {
             checks_done: Counter::default(),
             checks_undecided: Counter::default(),
             state_hash_seconds: Gauge::default(),
+            snapshot_seconds: Histogram::new(latency_buckets(100e-6)),
+            calls: CallCounters::default(),
+            keys: KeyCount::default(),
+            activity: Activity::default(),
+            started_at: unix_seconds(),
             http_seconds: Family::new_with_constructor(|| Histogram::new(latency_buckets(100e-6))),
             grpc_seconds: Family::new_with_constructor(|| Histogram::new(latency_buckets(100e-6))),
             node: NodeGauges::register(&mut registry),
@@ -258,13 +315,26 @@ impl MetricSet {
             .observe(elapsed.as_secs_f64());
     }
 
-    /// Returns all metrics as OpenMetrics text, with these samples.
+    /// Returns the metrics as OpenMetrics text, with no other samples than these.
     pub fn encode(&self, node: &NodeStatus, databases: &[DatabaseSample]) -> String {
-        self.node.set(node);
-        self.databases.set(databases);
-        self.process.set(node.uptime);
+        let (node, databases) = (node.clone(), databases.to_vec());
+        self.scrape(&Sample { node, databases, ..Sample::default() }, None)
+    }
+
+    /// Returns all metrics as OpenMetrics text. With `etcd`, they also appear under etcd's names.
+    pub fn scrape(&self, sample: &Sample, etcd: Option<&EtcdSample>) -> String {
+        self.node.set(&sample.node);
+        self.databases.set(&sample.databases);
+        self.process.set(sample.node.uptime);
+        let mut sheet = Sheet::default();
+        sample.write(self, &mut sheet);
+        if let Some(etcd) = etcd {
+            etcd.write(self, sample, &mut sheet);
+        }
         let mut encoded = String::with_capacity(16 << 10);
-        text::encode(&mut encoded, &self.registry).expect("writing to a string does not fail");
+        text::encode_registry(&mut encoded, &self.registry)
+            .and_then(|()| text::encode(&mut encoded, &sheet.0))
+            .expect("writing to a string does not fail");
         encoded
     }
 }
@@ -442,18 +512,9 @@ impl ProcessGauges {
     }
 }
 
-/// Returns the number of open files of the process. Only Linux provides it.
-fn open_files() -> Option<u64> {
-    let count = fs::read_dir("/proc/self/fd").ok()?.count();
-    u64::try_from(count).ok()
-}
-
-/// Returns the resident memory of the process in bytes. Only Linux provides it.
-fn resident_bytes() -> Option<u64> {
-    let status = fs::read_to_string("/proc/self/status").ok()?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
-    let kibibytes: u64 = line.trim().strip_suffix("kB")?.trim_end().parse().ok()?;
-    Some(kibibytes * 1024)
+/// Returns the present Unix time.
+fn unix_seconds() -> u64 {
+    UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
 }
 
 #[cfg(test)]

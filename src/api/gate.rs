@@ -145,7 +145,10 @@ impl Gate {
         let response = match turn {
             Some(None) => answer(request).await,
             Some(turn) => TURN.scope(Cell::new(turn), answer(request)).await,
-            None => etcd::overloaded(),
+            None => {
+                self.metrics.calls.refused(path, started.elapsed());
+                etcd::overloaded()
+            }
         };
         let code = etcd::code_label(response.headers());
         self.metrics.observe_grpc(path, code, started.elapsed());

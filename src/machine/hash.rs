@@ -33,7 +33,7 @@ const HASHED_FAMILIES: [Family; 6] = [
 /// Hash of the keys as of one revision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct KvHash {
-    /// The hash. Its algorithm is metastore's own, not etcd's.
+    /// The hash.
     pub hash: u32,
     /// Revision that was hashed.
     pub hashed_revision: u64,

@@ -1,6 +1,6 @@
 //! Read access to the applied state.
 
-use std::{fs::File, path::Path, sync::Arc};
+use std::{fs::File, io, path::Path, sync::Arc};
 
 use bytes::Bytes;
 
@@ -313,6 +313,16 @@ impl<E: Engine> View<E> {
     pub fn hash_kv(&self, revision: u64) -> Ruled<KvHash> {
         let _kept = self.keep_history()?;
         self.read(revision.cast_signed(), |moment| hash::hash_kv(moment, revision))
+    }
+
+    /// Like [`View::hash_kv`], with the algorithm of etcd. Sorts keys in unlinked files in the
+    /// directory `scratch`.
+    ///
+    /// # Errors
+    /// As [`View::range`]. The innermost error is a failure of those files.
+    pub fn checksum(&self, revision: u64, scratch: &Path) -> Ruled<io::Result<KvHash>> {
+        let _kept = self.keep_history()?;
+        self.read(revision.cast_signed(), |moment| backup::checksum(moment, revision, scratch))
     }
 
     /// Hashes the whole replicated state at one log position. The hash is the same on all members

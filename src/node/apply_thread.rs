@@ -48,6 +48,9 @@ const LOOK_AFTER_BYTES: usize = 4 << 20;
 const RELOCATED_AT_ONCE: usize = 256 << 10;
 const RELOCATION_PAUSE: Duration = Duration::from_millis(5);
 
+/// Time from which on applying a batch counts as slow, as in etcd.
+const SLOW_APPLY: Duration = Duration::from_millis(100);
+
 /// Tasks for the apply thread, carried out in order.
 #[derive(Debug)]
 pub(super) enum ApplyTask {
@@ -101,6 +104,7 @@ impl ApplyThread {
     /// Applies entries until the raft task and the snapshot thread are gone. Then flushes
     /// everything, so that the next start has nothing to replay.
     pub fn run(mut self) -> Result<(), Fatal> {
+        self.parts.metrics.keys.advance(self.machine.revision(), 0, 0);
         let mut unseen = 0;
         while let Some(mut task) = self.next_task()? {
             loop {
@@ -183,7 +187,7 @@ impl ApplyThread {
         let begun = Instant::now();
         let mut batch = self.machine.apply_for(self.watch_feed.wants_previous(), entries)?;
         let applied = batch.entries.len().max(1);
-        self.parts.metrics.apply_seconds.observe(begun.elapsed().as_secs_f64());
+        self.measure(&batch.changes, begun.elapsed());
         if let Some(members) = &batch.members {
             self.directory.set(Arc::clone(members));
         }
@@ -209,6 +213,29 @@ impl ApplyThread {
             self.marks.reached(marked, self.machine.view(), &self.parts.logger);
         }
         Ok(applied)
+    }
+
+    /// Updates the metrics with an applied batch.
+    fn measure(&self, changes: &Changes, took: Duration) {
+        let metrics = &self.parts.metrics;
+        metrics.apply_seconds.observe(took.as_secs_f64());
+        if took > SLOW_APPLY {
+            metrics.activity.slow_applies.inc();
+        }
+        let (mut puts, mut created, mut deleted) = (0, 0, 0_u64);
+        for change in changes.revisions.iter().flat_map(|revision| &revision.changes) {
+            match &change.record {
+                Some(record) => {
+                    puts += 1;
+                    created += i64::from(record.version == 1);
+                }
+                None => deleted += 1,
+            }
+        }
+        metrics.activity.puts.inc_by(puts);
+        metrics.activity.deletions.inc_by(deleted);
+        let seen = changes.revisions.len() as u64;
+        metrics.keys.advance(changes.revision, seen, created - deleted.cast_signed());
     }
 
     /// Answers the requests on this member that wait for the batch. The raft task, which keeps
@@ -261,6 +288,7 @@ impl ApplyThread {
             databases.state = engine;
             databases.view = machine.view();
         }
+        self.parts.metrics.keys.advance(machine.revision(), 0, 0);
         self.leases.restored();
         self.watch_feed.jumped(machine.revision(), machine.view().compacted()?);
         // Requests may still be reading from the old database.

@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use raft::eraftpb::Message;
+use raft::{StateRole, eraftpb::Message};
 use slog::Logger;
 use tokio::{
     sync::watch,
@@ -27,6 +27,7 @@ use super::{
 };
 use crate::{
     error::Fatal,
+    metrics::Metrics,
     proto::{Identity, LogPosition},
     raftlog::Persist,
     replica::{self, Effect, Event, Replica, Role},
@@ -55,6 +56,7 @@ pub(super) struct RaftTask {
     pub snapshots: SnapshotSender,
     pub waiters: Waiters,
     pub leases: LeaseFeed,
+    pub metrics: Metrics,
     pub role: watch::Sender<Role>,
     pub status: watch::Sender<Arc<replica::Status>>,
     /// Called when this member was removed from the cluster.
@@ -94,6 +96,7 @@ impl RaftTask {
             if now >= next_tick {
                 self.replica.handle(Event::Tick, &mut effects)?;
                 self.leases.tick();
+                self.note_delay(now - next_tick);
                 // Ticks lost in a pause of the process are not made up for: the messages that wait
                 // must be handled before an election starts.
                 next_tick = (next_tick + self.tick).max(now);
@@ -127,6 +130,13 @@ impl RaftTask {
         }
     }
 
+    /// Counts a tick of the leader that is so late that the followers have missed a heartbeat.
+    fn note_delay(&self, delay: Duration) {
+        if delay > self.tick && self.role.borrow().role == StateRole::Leader {
+            self.metrics.activity.late_heartbeats.inc();
+        }
+    }
+
     fn execute(&mut self, effect: Effect) {
         match effect {
             Effect::Send(message) => self.outboxes.send(message),
@@ -143,7 +153,10 @@ impl RaftTask {
                 if role.leader_id == 0 && self.role.borrow().leader_id != 0 {
                     self.snapshots.handle.note_leader_lost();
                 }
-                self.role.send_replace(role);
+                let before = self.role.send_replace(role);
+                if role.leader_id != 0 && role.leader_id != before.leader_id {
+                    self.metrics.activity.leader_changes.inc();
+                }
             }
             Effect::Removed => (self.removed)(),
         }

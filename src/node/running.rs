@@ -23,7 +23,7 @@ use super::{
     raft_task::{RaftTask, SnapshotSender},
     snapshot_thread::SnapshotThread,
     waiters::Waiters,
-    watch::{control::WatchStreams, feed::WatchFeed},
+    watch::{control::WatchStreams, feed::WatchFeed, pump::ticks_of},
 };
 use crate::{
     config::HEARTBEAT_TICKS,
@@ -113,6 +113,7 @@ impl Parts {
             snapshots: self.snapshot_sender(&directory, &inbox, newest, wanted),
             waiters: waiters.clone(),
             leases: leases.clone(),
+            metrics: self.metrics.clone(),
             removed: Arc::clone(&self.removed),
         };
         let running = Running {
@@ -218,6 +219,7 @@ impl Parts {
             databases: Arc::clone(databases),
             data_dir: self.data_dir.clone(),
             apply: apply.clone(),
+            metrics: self.metrics.clone(),
             logger: self.logger.clone(),
         };
         (want, thread)
@@ -234,15 +236,14 @@ impl Parts {
         let databases = Arc::clone(databases);
         let view: Arc<dyn Fn() -> View<RocksEngine> + Send + Sync> =
             Arc::new(move || databases.read().view.clone());
-        let progress = self.config.watch_progress_notify_interval;
-        let progress_ticks = progress.as_secs() + u64::from(progress.subsec_nanos() > 0);
+        let (tick, progress_ticks) = ticks_of(self.config.watch_progress_notify_interval);
         let options = WatchOptions { progress_ticks, ..WatchOptions::default() };
         let (metrics, cancel) = (self.metrics.clone(), self.handle.shared.closing.token());
         let (watching, pump) =
             WatchStreams::new(options, feed.clone(), view, corruption_mark, metrics, cancel);
         // On the runtime for clients: notifying thousands of watchers takes a while, and no
         // heartbeat may wait for it.
-        self.spawn_task(&self.clients, pump.run());
+        self.spawn_task(&self.clients, pump.run(tick));
         Ok((feed, watching))
     }
 

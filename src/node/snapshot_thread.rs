@@ -28,6 +28,7 @@ use super::{
 use crate::{
     error::Fatal,
     machine,
+    metrics::Metrics,
     replica::SnapshotMade,
     storage::{
         Engine as _,
@@ -49,6 +50,7 @@ pub(super) struct SnapshotThread {
     /// Sends snapshots through the apply thread, so that they are reported in order with the
     /// applied entries.
     pub apply: Sender<ApplyTask>,
+    pub metrics: Metrics,
     pub logger: Logger,
 }
 
@@ -67,7 +69,9 @@ impl SnapshotThread {
         loop {
             let task = match self.wanted.recv_timeout(LOOK_INTERVAL) {
                 Ok(()) => {
+                    let begun = Instant::now();
                     let made = self.make()?;
+                    self.metrics.snapshot_seconds.observe(begun.elapsed().as_secs_f64());
                     last = Some(made.snapshot.dir.clone());
                     ApplyTask::TakeSnapshot(made)
                 }

@@ -2,6 +2,7 @@
 //! auto-compaction, the storage quota, and freeing disk space.
 
 mod compaction;
+mod measuring;
 mod quota;
 
 use std::{sync::Arc, time::Duration};
@@ -44,6 +45,7 @@ impl Parts {
                     parts.ask_while_leaderless(&running),
                     parts.compact_by_itself(),
                     parts.forget(&running),
+                    parts.probe_peers(&running),
                     parts.watch_quota(&running)
                 )
             };

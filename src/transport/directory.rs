@@ -16,6 +16,7 @@ use tokio::sync::watch;
 
 use crate::{
     config::is_https,
+    metrics::{PeerTraffic, Traffic},
     proto::{Identity, Member, Members},
     raftlog::{DurableState, PeerStates},
 };
@@ -55,6 +56,7 @@ struct DirectoryState {
     // Needs a lock, because the raft task sets it and connection tasks compare with it. Held for
     // one comparison.
     word: Mutex<(DurableState, Arc<PeerStates>)>,
+    traffic: Traffic,
 }
 
 #[derive(Debug)]
@@ -70,8 +72,15 @@ impl Directory {
     pub fn new(identity: Identity, applied: Arc<Members>) -> Self {
         let (merged, _) = watch::channel(Arc::clone(&applied));
         let sources = Mutex::new(Sources { applied, unconfirmed: BTreeMap::new() });
-        let (own_url, word) = (OnceLock::new(), Mutex::default());
-        Self { shared: Arc::new(DirectoryState { identity, sources, merged, own_url, word }) }
+        let (own_url, word, traffic) = Default::default();
+        Self {
+            shared: Arc::new(DirectoryState { identity, sources, merged, own_url, word, traffic }),
+        }
+    }
+
+    /// Returns the counters of the traffic with a member.
+    pub fn traffic(&self, peer: u64) -> Arc<PeerTraffic> {
+        self.shared.traffic.of(peer)
     }
 
     /// Returns the identity of this member.

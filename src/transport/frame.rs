@@ -16,7 +16,7 @@ use tokio::time::{self, Instant};
 pub const MAX_FRAME_BYTES: usize = 64 << 20;
 
 /// Size of the length before each frame.
-const HEAD_BYTES: usize = size_of::<u32>();
+pub(super) const HEAD_BYTES: usize = size_of::<u32>();
 
 /// Empty frame, sent as a keep-alive.
 pub const KEEP_ALIVE: Bytes = Bytes::from_static(&[0; HEAD_BYTES]);

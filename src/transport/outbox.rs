@@ -36,7 +36,7 @@ use super::{
     inbox::Inbox,
     stream::{Context, Lane},
 };
-use crate::{net::throttle::Throttle, replica::Event};
+use crate::{metrics::PeerTraffic, net::throttle::Throttle, replica::Event};
 
 /// Maximum number of messages in the queue of one stream. Raft keeps 64 appends in flight to a
 /// peer. Small messages accumulate only while the peer does not answer.
@@ -179,6 +179,7 @@ impl OutboxState {
         let stop = self.context.shutdown.child_token();
         let losses = Arc::new(Losses {
             peer: id,
+            traffic: self.context.directory.traffic(id),
             inbox: self.context.inbox.clone(),
             throttle: Throttle::new(self.context.timing.heartbeat),
         });
@@ -198,12 +199,14 @@ impl OutboxState {
 /// Reports to raft that messages to a peer were lost, once for a burst of losses.
 pub(super) struct Losses {
     peer: u64,
+    traffic: Arc<PeerTraffic>,
     inbox: Inbox,
     throttle: Throttle,
 }
 
 impl Losses {
     pub(super) fn report(&self) {
+        self.traffic.send_failures.inc();
         if self.throttle.pass() {
             self.inbox.internal(Event::Unreachable(self.peer));
         }

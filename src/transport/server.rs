@@ -403,11 +403,12 @@ impl Server {
         tokio::spawn(async move {
             let from = caller.from;
             let reading = server.read_stream(&caller, &joined, frames, &alive);
-            if let Some(Err(error)) = end.run_until_cancelled(reading).await
-                && server.malformed.pass()
-            {
-                warn!(server.options.logger, "stream from a peer ended";
-                    "peer" => from, "error" => %error);
+            if let Some(Err(error)) = end.run_until_cancelled(reading).await {
+                joined.directory.traffic(from).receive_failures.inc();
+                if server.malformed.pass() {
+                    warn!(server.options.logger, "stream from a peer ended";
+                        "peer" => from, "error" => %error);
+                }
             }
             let mut streams = server.streams.lock();
             if !end.is_cancelled() {
@@ -427,13 +428,17 @@ impl Server {
         mut frames: FrameReader,
         alive: &mpsc::Sender<()>,
     ) -> io::Result<()> {
+        let traffic = joined.directory.traffic(caller.from);
         let mut heartbeat = time::interval(self.options.timing.heartbeat);
         heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
                 frame = frames.next() => match frame? {
                     Some(frame) if frame.is_empty() => {}
-                    Some(frame) => deliver(&frame, caller, joined)?,
+                    Some(frame) => {
+                        traffic.received_bytes.inc_by((frame::HEAD_BYTES + frame.len()) as u64);
+                        deliver(&frame, caller, joined)?;
+                    }
                     None => return Ok(()),
                 },
                 _ = heartbeat.tick() => {

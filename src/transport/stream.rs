@@ -21,7 +21,7 @@ use super::{
     inbox::Inbox,
     outbox::{Losses, OutboxReceiver, StreamKind},
 };
-use crate::{net::throttle::LOG_INTERVAL, proto::Members, replica::Event};
+use crate::{metrics::PeerTraffic, net::throttle::LOG_INTERVAL, proto::Members, replica::Event};
 
 /// Delay before the second attempt to connect. It doubles up to [`MAX_PAUSE`] until an attempt
 /// succeeds.
@@ -62,6 +62,7 @@ pub(super) struct Lane {
     losses: Arc<Losses>,
     context: Arc<Context>,
     members: watch::Receiver<Arc<Members>>,
+    traffic: Arc<PeerTraffic>,
     said: Option<(String, Instant)>,
 }
 
@@ -84,7 +85,8 @@ impl Lane {
         context: Arc<Context>,
     ) -> Self {
         let members = context.directory.subscribe();
-        Self { peer, kind, waiting, losses, context, members, said: None }
+        let traffic = context.directory.traffic(peer);
+        Self { peer, kind, waiting, losses, context, members, traffic, said: None }
     }
 
     /// Runs until the peer is removed, which drops the sender of the queue.
@@ -107,7 +109,10 @@ impl Lane {
                         "peer" => self.peer, "url" => &url, "stream" => self.kind.path());
                     self.said = None;
                     pause = MIN_PAUSE;
-                    match self.feed(&url, frames, response).await {
+                    self.traffic.streams.inc();
+                    let ended = self.feed(&url, frames, response).await;
+                    self.traffic.streams.dec();
+                    match ended {
                         Ended::Drained => return,
                         Ended::Moved => continue,
                         Ended::Broke(why) => self.complain(&url, &why),
@@ -186,6 +191,7 @@ impl Lane {
                 },
                 permit = frames.reserve(), if !batch.is_empty() => match permit {
                     Ok(permit) => {
+                        self.traffic.sent_bytes.inc_by(batch.len() as u64);
                         permit.send(batch.split().freeze());
                         wrote = true;
                     }

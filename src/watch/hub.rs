@@ -128,6 +128,11 @@ impl Hub {
         self.queued_bytes
     }
 
+    /// Returns the number of watches that are not synced, and the number of queued notices.
+    pub fn lag(&self) -> (usize, usize) {
+        self.streams.values().fold((0, 0), |sum, it| (sum.0 + it.behind, sum.1 + it.queued))
+    }
+
     /// Returns how much work it took so far to match events with watches: the number of index
     /// entries and watches examined.
     pub fn work(&self) -> u64 {

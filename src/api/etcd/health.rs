@@ -1,5 +1,6 @@
 //! gRPC's health service. This member is reported as serving while it knows a leader, unless the
-//! CORRUPT alarm names it.
+//! CORRUPT alarm names it. Started as etcd, it needs no leader, because it still answers
+//! serializable reads.
 
 use std::pin::Pin;
 
@@ -29,9 +30,10 @@ const SERVICES: [&str; 8] = [
 
 impl Etcd {
     fn health(&self, service: &str) -> ServingStatus {
+        let is_led = self.is_started_as_etcd() || self.handle().leadership().leader_id != 0;
         if !SERVICES.contains(&service) {
             ServingStatus::ServiceUnknown
-        } else if self.handle().leadership().leader_id != 0 && !self.handle().is_marked_corrupt() {
+        } else if is_led && !self.handle().is_marked_corrupt() {
             ServingStatus::Serving
         } else {
             ServingStatus::NotServing
@@ -83,6 +85,15 @@ impl Health for Etcd {
                 let handle = etcd.handle();
                 let goes_on = match told {
                     None => true,
+                    Some(told @ (ServingStatus::Serving | ServingStatus::NotServing))
+                        if etcd.is_started_as_etcd() =>
+                    {
+                        let is_serving = told == ServingStatus::Serving;
+                        tokio::select! {
+                            () = handle.until_closing() => false,
+                            goes_on = handle.until_marked_corrupt(is_serving) => goes_on,
+                        }
+                    }
                     Some(ServingStatus::Serving) => tokio::select! {
                         goes_on = handle.until_led(false) => goes_on,
                         is_marked_corrupt = handle.until_marked_corrupt(true) => is_marked_corrupt,

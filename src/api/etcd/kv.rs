@@ -215,7 +215,7 @@ impl Etcd {
     /// Rewrites this member's data to free the space of deleted and compacted data. Waits for a
     /// rewrite that is already running and then starts another, because the first may not cover the
     /// latest removals.
-    async fn reclaim(&self) -> Result<(), Status> {
+    pub(super) async fn reclaim(&self) -> Result<(), Status> {
         let turn = Arc::clone(&self.shared.reclaiming).acquire_owned().await;
         let handle = self.handle().clone();
         let reclaimed = tokio::task::spawn_blocking(move || {

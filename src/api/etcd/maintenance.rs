@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tonic::{Request, Response, Status};
 
-use super::{Etcd, status::Error, to_wire};
+use super::{Etcd, status::Error};
 use crate::{
     error::Rejected,
     machine::member,
@@ -13,10 +13,11 @@ use crate::{
         SetAlarm,
         command::Op,
         etcdserverpb::{
-            AlarmRequest, AlarmResponse, AlarmType, DefragmentRequest, DefragmentResponse,
-            DowngradeRequest, DowngradeResponse, HashKvRequest, HashKvResponse, HashRequest,
-            HashResponse, MoveLeaderRequest, MoveLeaderResponse, SnapshotRequest, StatusRequest,
-            StatusResponse, alarm_request::AlarmAction, maintenance_server::Maintenance,
+            AlarmMember, AlarmRequest, AlarmResponse, AlarmType, DefragmentRequest,
+            DefragmentResponse, DowngradeRequest, DowngradeResponse, HashKvRequest, HashKvResponse,
+            HashRequest, HashResponse, MoveLeaderRequest, MoveLeaderResponse, SnapshotRequest,
+            StatusRequest, StatusResponse, alarm_request::AlarmAction,
+            maintenance_server::Maintenance,
         },
         outcome::Result as Is,
     },
@@ -56,10 +57,8 @@ impl Maintenance for Etcd {
                 let view = self.examine()?;
                 let revision = self.sound(view.revision())?;
                 let mut alarms = self.sound(view.alarms())?.alarms;
-                alarms.retain(|alarm| {
-                    (kind == AlarmType::None || alarm.alarm() == kind)
-                        && (request.member_id == 0 || alarm.member_id == request.member_id)
-                });
+                // As in etcd, the member in the request selects nothing.
+                alarms.retain(|alarm| kind == AlarmType::None || alarm.alarm() == kind);
                 (alarms, revision)
             }
             AlarmAction::Activate | AlarmAction::Deactivate => {
@@ -68,7 +67,10 @@ impl Maintenance for Etcd {
                 let active = action == AlarmAction::Activate;
                 let op = Op::SetAlarm(SetAlarm { member, alarm, active });
                 match etcd.submit(op).await? {
-                    // As in etcd, the response lists the alarms that changed.
+                    // As in etcd, the response names a raised alarm even if it was raised before.
+                    (Is::Alarms(_), revision) if active && kind != AlarmType::None => {
+                        (vec![AlarmMember { member_id: member, alarm }], revision)
+                    }
                     (Is::Alarms(changed), revision) => (changed.alarms, revision),
                     (other, _) => return Err(super::status::unexpected(&other)),
                 }
@@ -85,6 +87,7 @@ impl Maintenance for Etcd {
         // etcdctl divides by it.
         let size = self.handle().state_size_bytes().map_err(|rejected| self.not_ready(rejected))?;
         let size = i64::try_from(size).unwrap_or(i64::MAX).max(1);
+        let used = self.handle().state_used_bytes().await.and_then(|used| i64::try_from(used).ok());
         let status = self.handle().status();
         let mut errors = Vec::new();
         if status.leader_id == 0 {
@@ -97,7 +100,7 @@ impl Maintenance for Etcd {
             header: Some(self.header(status.revision)),
             version: ETCD_VERSION.to_owned(),
             db_size: size,
-            db_size_in_use: size,
+            db_size_in_use: used.map_or(size, |used| used.clamp(1, size)),
             leader: status.leader_id,
             raft_index: status.commit_index,
             raft_term: status.term,
@@ -116,6 +119,11 @@ impl Maintenance for Etcd {
         request: Request<DefragmentRequest>,
     ) -> Result<Response<DefragmentResponse>, Status> {
         self.for_request(&request).check_admin()?;
+        if self.is_started_as_etcd() {
+            // Scripts for etcd read the new size right after the answer.
+            self.reclaim().await?;
+            return Ok(Response::new(DefragmentResponse::default()));
+        }
         let Ok(turn) = self.shared.reclaiming.clone().try_acquire_owned() else {
             // A rewrite is already running, and a second one is not needed.
             return Ok(Response::new(DefragmentResponse::default()));
@@ -148,18 +156,7 @@ impl Maintenance for Etcd {
         request: Request<HashKvRequest>,
     ) -> Result<Response<HashKvResponse>, Status> {
         self.for_request(&request).check_admin()?;
-        let asked = request.into_inner().revision;
-        // Negative revisions are treated like future ones.
-        let Ok(revision) = u64::try_from(asked) else { return Err(Error::FutureRevision.into()) };
-        let view = self.examine()?;
-        let ruled = self.scan(move || view.hash_kv(revision)).await?;
-        let hash = ruled.map_err(|refused| self.refused(refused))?;
-        Ok(Response::new(HashKvResponse {
-            header: Some(self.header(hash.revision)),
-            hash: hash.hash,
-            compact_revision: to_wire(hash.compacted),
-            hash_revision: to_wire(hash.hashed_revision),
-        }))
+        self.hash_keys(request.into_inner().revision).await.map(Response::new)
     }
 
     type SnapshotStream = super::snapshot::Chunks;

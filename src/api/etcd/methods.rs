@@ -83,7 +83,7 @@ const fn for_admins(method: Method) -> Method {
 /// Call of a method that is not supported.
 const OTHER: Method = for_learners(brief("other"));
 
-const METHODS: &[Method] = &[
+pub(super) const METHODS: &[Method] = &[
     for_learners(brief("/etcdserverpb.KV/Range")),
     for_learners(stream("/etcdserverpb.KV/RangeStream")),
     brief("/etcdserverpb.KV/Put"),

@@ -8,6 +8,7 @@ mod auth;
 mod checks;
 mod cluster;
 mod election;
+mod hashes;
 mod health;
 mod kv;
 mod leader;
@@ -15,6 +16,7 @@ mod lease;
 mod line;
 mod lock;
 mod maintenance;
+mod meter;
 mod methods;
 mod range_stream;
 mod request_body;
@@ -41,7 +43,7 @@ pub(super) use super::etcd::methods::{Duration, Method, Needs};
 use super::{
     Limits,
     auth::{Credentials, Denials, Identities, ReadGrant, Requester, Unidentified},
-    etcd::{kv::Kv, request_body::Bodies, status::Error},
+    etcd::{hashes::RecentHashes, kv::Kv, meter::Meters, request_body::Bodies, status::Error},
     reads::{AnswerMemory, NoRoom, ReadSlot, Reads, stop_node},
 };
 use crate::{
@@ -83,11 +85,17 @@ struct GrpcState {
     waits: Arc<Semaphore>,
     /// Allows one rewrite of the data at a time.
     reclaiming: Arc<Semaphore>,
+    hashes: RecentHashes,
 }
 
 impl Etcd {
     fn handle(&self) -> &Handle {
         &self.shared.handle
+    }
+
+    /// Returns whether the member was started with etcd's command line.
+    fn is_started_as_etcd(&self) -> bool {
+        self.shared.limits.pages_first
     }
 
     /// Returns the same services, acting for another user.
@@ -168,7 +176,10 @@ impl Etcd {
 
     /// Returns a linearizable view: it shows everything acknowledged before this call.
     async fn read(&self) -> Result<View<RocksEngine>, Status> {
-        self.handle().read().await.map_err(|rejected| self.rejected(rejected))
+        self.handle().read().await.map_err(|rejected| {
+            self.shared.metrics.activity.failed_reads.inc();
+            self.rejected(rejected)
+        })
     }
 
     /// Waits until this member has applied everything acknowledged before this call.
@@ -250,6 +261,7 @@ pub(super) struct Calls {
     etcd: Etcd,
     bodies: Bodies,
     kv: Kv,
+    meters: Meters,
     /// The other services. Their calls are rare, or few and long-lived.
     routes: Routes,
 }
@@ -278,13 +290,15 @@ impl Calls {
                 snapshots: Arc::new(Semaphore::new(snapshot::MAX_SNAPSHOTS)),
                 waits: Arc::new(Semaphore::new(waits)),
                 reclaiming: Arc::new(Semaphore::new(1)),
+                hashes: RecentHashes::default(),
             }),
         };
         let most = services::max_message_bytes(&etcd);
         let bodies = Bodies::new(&etcd.shared.limits, most);
         let kv = Kv { etcd: etcd.clone(), max_request_bytes: most };
         let routes = services::routes(&etcd, most);
-        Self { etcd, bodies, kv, routes }
+        let meters = Meters::new(&etcd.shared.metrics);
+        Self { etcd, bodies, kv, meters, routes }
     }
 
     /// Returns the log of denied requests, which all protocols share.
@@ -299,13 +313,19 @@ impl Calls {
 
     /// Answers one call.
     pub(super) async fn answer(&self, method: Method, mut request: Request) -> Response {
+        let Some(meter) = self.meters.start(method) else {
+            return refusal(Status::unimplemented(format!(
+                "unknown method {:.200}",
+                request.uri().path()
+            )));
+        };
         let leadership = self.etcd.handle().leadership();
         if leadership.learner && !method.for_learners {
-            return refusal(Error::NotForLearner.into());
+            return meter.follow(refusal(Error::NotForLearner.into()));
         }
         let needs_leader = leader::is_required(request.headers());
         if needs_leader && !Box::pin(self.etcd.handle().finds_leader()).await {
-            return refusal(self.etcd.no_leader());
+            return meter.follow(refusal(self.etcd.no_leader()));
         }
         let origin = request.extensions().get().copied();
         let requester = match self.admit(method, &mut request).await {
@@ -313,11 +333,11 @@ impl Calls {
             Err(status) => {
                 let requester = request.extensions_mut().remove().unwrap_or_default();
                 self.etcd.note_denial(method.path, &requester, origin, &status);
-                return refusal(status);
+                return meter.follow(refusal(status));
             }
         };
-        let (body, memory) =
-            self.bodies.bound(std::mem::take(request.body_mut()), method.client_streams);
+        let (body, counters) = (std::mem::take(request.body_mut()), Arc::clone(&meter.counters));
+        let (body, memory) = self.bodies.bound(body, method.client_streams, counters);
         *request.body_mut() = body;
         let response = match method.path.starts_with(kv::PREFIX) {
             true => {
@@ -339,9 +359,9 @@ impl Calls {
         drop(memory);
         if needs_leader && method.duration == Duration::Stream {
             let handle = self.etcd.handle().clone();
-            return response.map(|body| leader::while_led(body, handle));
+            return meter.follow(response.map(|body| leader::while_led(body, handle)));
         }
-        response
+        meter.follow(response)
     }
 }
 
@@ -428,9 +448,7 @@ pub(super) fn overloaded() -> Response {
 /// Returns the name of a response's gRPC code, as a metrics label. Only the headers are read, so a
 /// stream that fails later counts as `OK`.
 pub(super) fn code_label(headers: &HeaderMap) -> &'static str {
-    let code =
-        headers.get("grpc-status").map_or(Code::Ok, |code| Code::from_bytes(code.as_bytes()));
-    match code {
+    match meter::code(headers).unwrap_or(Code::Ok) {
         Code::Ok => "OK",
         Code::Cancelled => "CANCELLED",
         Code::Unknown => "UNKNOWN",

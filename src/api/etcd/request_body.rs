@@ -18,7 +18,10 @@ use tokio::{
 use tonic::Status;
 
 use super::status::Error;
-use crate::api::{Limits, body_timeout};
+use crate::{
+    api::{Limits, body_timeout},
+    metrics::MethodCounters,
+};
 
 /// Unit in which the memory of bodies is counted, in bytes.
 const UNIT_BYTES: usize = 1 << 10;
@@ -48,10 +51,16 @@ impl Bodies {
     /// both are dropped. The body has one message, unless the client `streams`. A stream may pause
     /// for any time between messages, and the memory of each message is released when the next one
     /// is read.
-    pub(super) fn bound(&self, body: Body, streams: bool) -> (Body, BodyMemory) {
+    pub(super) fn bound(
+        &self,
+        body: Body,
+        streams: bool,
+        counters: Arc<MethodCounters>,
+    ) -> (Body, BodyMemory) {
         let held = BodyMemory { pool: Arc::clone(&self.memory), held: Arc::default() };
         let body = Body::new(Bounded {
             body,
+            counters,
             memory: held.clone(),
             max_message_bytes: self.max_message_bytes,
             idle_timeout: self.idle_timeout,
@@ -113,6 +122,8 @@ impl BodyMemory {
 /// Body that enforces the limits while it is read.
 struct Bounded {
     body: Body,
+    /// Counts the messages for the metrics.
+    counters: Arc<MethodCounters>,
     memory: BodyMemory,
     max_message_bytes: usize,
     idle_timeout: Duration,
@@ -181,6 +192,7 @@ impl Bounded {
                  see --max-request-bytes"
             )));
         }
+        self.counters.received.add(bytes);
         self.missing = bytes;
         let compressed = flag != 0;
         Ok(if compressed { bytes.saturating_mul(MAX_GZIP_RATIO).min(most) } else { 0 })
@@ -255,6 +267,10 @@ mod tests {
 
     use super::*;
 
+    fn counters() -> Arc<MethodCounters> {
+        crate::metrics::CallCounters::default().method("/a/B", "unary")
+    }
+
     fn bodies(memory_bytes: usize) -> Bodies {
         let idle = Duration::from_millis(50);
         let limits =
@@ -290,9 +306,9 @@ mod tests {
     async fn a_message_over_the_size_limit_is_refused() {
         let bodies = bodies(1 << 20);
         for pieces in [1, 3, 500] {
-            let (body, _held) = bodies.bound(message(1000, pieces), false);
+            let (body, _held) = bodies.bound(message(1000, pieces), false, counters());
             assert_eq!(code_of(body).await, None);
-            let (body, _held) = bodies.bound(message(1001, pieces), false);
+            let (body, _held) = bodies.bound(message(1001, pieces), false, counters());
             assert_eq!(code_of(body).await, Some(Code::ResourceExhausted));
         }
     }
@@ -300,25 +316,25 @@ mod tests {
     #[tokio::test]
     async fn memory_is_bounded_and_given_back() {
         let bodies = bodies(2 * UNIT_BYTES);
-        let (first, held) = bodies.bound(message(1000, 4), false);
+        let (first, held) = bodies.bound(message(1000, 4), false, counters());
         assert_eq!(code_of(first).await, None);
-        let (second, _) = bodies.bound(message(1000, 1), false);
+        let (second, _) = bodies.bound(message(1000, 1), false, counters());
         assert_eq!(code_of(second).await, None);
-        let (third, other) = bodies.bound(message(1000, 1), false);
-        let (fourth, _) = bodies.bound(message(1000, 1), false);
+        let (third, other) = bodies.bound(message(1000, 1), false, counters());
+        let (fourth, _) = bodies.bound(message(1000, 1), false, counters());
         assert_eq!(code_of(third).await, None);
         assert_eq!(code_of(fourth).await, Some(Code::ResourceExhausted));
         drop((held, other));
-        let (again, _) = bodies.bound(message(1000, 1), false);
+        let (again, _) = bodies.bound(message(1000, 1), false, counters());
         assert_eq!(code_of(again).await, None);
     }
 
     #[tokio::test]
     async fn a_stalled_message_times_out() {
         let silent = || Body::from_stream(stream::pending::<io::Result<Bytes>>());
-        let (body, _held) = bodies(1 << 20).bound(silent(), false);
+        let (body, _held) = bodies(1 << 20).bound(silent(), false, counters());
         assert_eq!(code_of(body).await, Some(Code::DeadlineExceeded));
-        let (body, _held) = bodies(1 << 20).bound(silent(), true);
+        let (body, _held) = bodies(1 << 20).bound(silent(), true, counters());
         let waited = tokio::time::timeout(Duration::from_millis(200), code_of(body)).await;
         assert!(waited.is_err(), "a stream may be silent");
     }
@@ -332,7 +348,8 @@ mod tests {
                 Some((io::Result::Ok(Bytes::from_static(b"x")), ()))
             });
             let slow = futures_util::StreamExt::chain(head, trickle);
-            let (body, _held) = bodies(1 << 20).bound(Body::from_stream(Box::pin(slow)), streams);
+            let (body, _held) =
+                bodies(1 << 20).bound(Body::from_stream(Box::pin(slow)), streams, counters());
             let given_up = tokio::time::timeout(Duration::from_secs(3), code_of(body)).await;
             assert_eq!(given_up, Ok(Some(Code::DeadlineExceeded)));
         }
@@ -342,7 +359,7 @@ mod tests {
     async fn a_stream_that_stalls_within_a_message_times_out() {
         let half = stream::iter([io::Result::Ok(Bytes::from_static(&[0, 0, 0, 0, 9, b'x']))]);
         let half = futures_util::StreamExt::chain(half, stream::pending());
-        let (body, _held) = bodies(1 << 20).bound(Body::from_stream(half), true);
+        let (body, _held) = bodies(1 << 20).bound(Body::from_stream(half), true, counters());
         assert_eq!(code_of(body).await, Some(Code::DeadlineExceeded));
     }
 
@@ -356,7 +373,7 @@ mod tests {
                 frames.push(frame.map(|frame| frame.into_data().expect("data")));
             }
         }
-        let (body, held) = bodies.bound(Body::from_stream(stream::iter(frames)), true);
+        let (body, held) = bodies.bound(Body::from_stream(stream::iter(frames)), true, counters());
         assert_eq!(code_of(body).await, None);
         assert_eq!(held.held.lock().bytes, 0);
     }
@@ -365,9 +382,9 @@ mod tests {
     async fn a_compressed_message_reserves_memory_for_its_largest_uncompressed_size() {
         let bodies = bodies(2 * UNIT_BYTES);
         let small = || Body::from(vec![1, 0, 0, 0, 1, b'x']);
-        let (first, _first) = bodies.bound(small(), false);
-        let (second, _second) = bodies.bound(small(), false);
-        let (third, _third) = bodies.bound(small(), false);
+        let (first, _first) = bodies.bound(small(), false, counters());
+        let (second, _second) = bodies.bound(small(), false, counters());
+        let (third, _third) = bodies.bound(small(), false, counters());
         assert_eq!(code_of(first).await, None);
         assert_eq!(code_of(second).await, None);
         assert_eq!(code_of(third).await, Some(Code::ResourceExhausted));

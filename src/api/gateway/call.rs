@@ -9,7 +9,7 @@ use std::{
 use axum::{
     body::Body,
     extract::Request,
-    http::{HeaderMap, Version, header::AUTHORIZATION, request::Parts, uri::PathAndQuery},
+    http::{HeaderMap, Version, request::Parts, uri::PathAndQuery},
     response::Response,
 };
 use bytes::Bytes;
@@ -20,7 +20,7 @@ use tokio::time::timeout;
 use tonic::{Status, Streaming, client::Grpc, codegen::Service, metadata::MetadataMap};
 use tonic_prost::ProstCodec;
 
-use super::{Gateway, Route, failure, json, objects::Objects, stream_of};
+use super::{Deadline, Gateway, Route, failure, json, objects::Objects, stream_of};
 use crate::{
     api::{self, etcd, reads::AnswerMemory},
     net::{body_guard::holding, identity::Origin},
@@ -39,6 +39,14 @@ pub(super) type ResponseFuture = Pin<Box<dyn Future<Output = Response> + Send>>;
 
 /// Size in bytes from which a response is encoded as JSON on a blocking thread.
 const LARGE_BYTES: usize = 1 << 20;
+
+/// Headers that become metadata of the call, with the names there. No call reads other metadata.
+const METADATA: [(&str, &str); 4] = [
+    ("grpc-metadata-hasleader", "hasleader"),
+    ("grpc-metadata-token", "token"),
+    ("grpc-metadata-authorization", "authorization"),
+    ("authorization", "authorization"),
+];
 
 /// The gRPC server of this process, in the form that a tonic client calls.
 #[derive(Clone)]
@@ -75,8 +83,10 @@ fn client(gateway: &Gateway) -> Grpc<Server> {
 /// Returns a gRPC request with the metadata from the head of the JSON request.
 fn wrap<T>(head: Parts, message: T) -> tonic::Request<T> {
     let mut headers = HeaderMap::new();
-    if let Some(authorization) = head.headers.get(AUTHORIZATION) {
-        headers.insert(AUTHORIZATION, authorization.clone());
+    for (header, name) in METADATA {
+        if let Some(value) = head.headers.get(header) {
+            headers.insert(name, value.clone());
+        }
     }
     let mut extensions = tonic::Extensions::new();
     if let Some(origin) = head.extensions.get::<Origin>() {
@@ -129,8 +139,9 @@ pub(super) fn server_stream<Q: Question, A: Answer>(
         };
         let path = PathAndQuery::from_static(route.method);
         let codec = ProstCodec::<Q, A>::default();
+        let deadline = head.extensions.get().copied().unwrap_or_default();
         match client(&gateway).server_streaming(wrap(head, question), path, codec).await {
-            Ok(answers) => stream_of(Body::from_stream(lines(answers.into_inner()))),
+            Ok(answers) => stream_of(Body::from_stream(lines(answers.into_inner(), deadline))),
             Err(status) => failure::whole(&status),
         }
     })
@@ -177,8 +188,9 @@ async fn converse<Q: Question, A: Answer>(
     let questions = objects.into_stream(Some(first), stays_open);
     let path = PathAndQuery::from_static(route.method);
     let codec = ProstCodec::<Q, A>::default();
+    let deadline = head.extensions.get().copied().unwrap_or_default();
     match client(&gateway).streaming(wrap(head, questions), path, codec).await {
-        Ok(answers) => stream_of(Body::from_stream(lines(answers.into_inner()))),
+        Ok(answers) => stream_of(Body::from_stream(lines(answers.into_inner(), deadline))),
         Err(status) => failure::whole(&status),
     }
 }
@@ -224,11 +236,14 @@ struct Line<A> {
 
 /// Returns responses as lines of JSON. Sends nothing while there are none: etcd's clients take an
 /// empty line for the end of a watch, and dead connections are detected without it.
-fn lines<A: Answer>(answers: Streaming<A>) -> impl Stream<Item = Result<Bytes, Infallible>> {
-    stream::unfold(Some(answers), async |answers| {
+fn lines<A: Answer>(
+    answers: Streaming<A>,
+    deadline: Deadline,
+) -> impl Stream<Item = Result<Bytes, Infallible>> {
+    stream::unfold(Some(answers), move |answers| async move {
         let mut answers = answers?;
         let failed = |status: &Status| Some((Ok(failure::last(status).into()), None));
-        match answers.next().await? {
+        match deadline.limit(answers.next()).await.unwrap_or_else(|late| Some(Err(late)))? {
             Ok(result) => match line(&Line { result }) {
                 Ok(line) => Some((Ok(line.into()), Some(answers))),
                 Err(status) => failed(&status),

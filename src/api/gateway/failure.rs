@@ -21,8 +21,10 @@ struct Last<'a> {
     error: LastError<'a>,
 }
 
+/// Has the fields of etcd 3.6, `code` and `message`, and those that clients for 3.5 read.
 #[derive(Serialize)]
 struct LastError<'a> {
+    code: i32,
     grpc_code: i32,
     http_code: u16,
     message: &'a str,
@@ -67,6 +69,7 @@ pub(super) fn last(status: &Status) -> Vec<u8> {
     let http = http_status(status.code());
     line(&Last {
         error: LastError {
+            code: status.code().into(),
             grpc_code: status.code().into(),
             http_code: http.as_u16(),
             message: status.message(),
@@ -120,7 +123,7 @@ mod tests {
         );
         assert_eq!(
             last(&Status::unavailable("gone")),
-            b"{\"error\":{\"grpc_code\":14,\"http_code\":503,\"message\":\"gone\",\
+            b"{\"error\":{\"code\":14,\"grpc_code\":14,\"http_code\":503,\"message\":\"gone\",\
               \"http_status\":\"Service Unavailable\"}}\n"
         );
     }

@@ -5,6 +5,7 @@
 //! names no method is an ordinary key for all HTTP methods except POST.
 
 mod call;
+mod deadline;
 mod failure;
 mod objects;
 mod routes;
@@ -22,6 +23,7 @@ use axum::{
 pub(super) use super::gateway::routes::Route;
 use tonic::Status;
 
+use self::deadline::Deadline;
 use super::{ACCEL_BUFFERING, Limits, Routed, UNBUFFERED, etcd, http::BodyReader};
 use crate::net::identity::TlsIdentity;
 
@@ -68,9 +70,10 @@ impl Gateway {
             Some(route) if self.ignores_identity(&request) => {
                 (failure::whole(&Status::invalid_argument(NAME_IGNORED)), route.path)
             }
-            Some(route) if request.method() == HttpMethod::POST => {
-                ((route.call)(self, route, request).await, route.path)
-            }
+            Some(route) if request.method() == HttpMethod::POST => (
+                self.call(route, request).await.unwrap_or_else(|it| failure::whole(&it)),
+                route.path,
+            ),
             Some(route) if route.is_conversation() && websocket::is_asked_for(&request) => {
                 (websocket::accept(self, route, request), route.path)
             }
@@ -81,6 +84,14 @@ impl Gateway {
 }
 
 impl Gateway {
+    /// Makes a call, within the time that its client allows.
+    async fn call(self, route: &'static Route, mut request: Request) -> Result<Response, Status> {
+        let deadline = Deadline::of(request.headers())?;
+        // Streams last beyond the head of their response.
+        request.extensions_mut().insert(deadline);
+        deadline.limit((route.call)(self, route, request)).await
+    }
+
     /// Returns whether a client expects to be identified by its certificate. As in etcd, only tokens
     /// identify users here.
     fn ignores_identity(&self, request: &Request) -> bool {

@@ -81,6 +81,9 @@ pub(super) struct HttpState {
     reads: Reads,
     /// Allows one hash at a time, because hashing reads the whole store.
     hashing: Arc<Semaphore>,
+    /// Allows one count of the keys for the metrics at a time.
+    counting: Arc<Semaphore>,
+    quota_bytes: u64,
     metrics: Metrics,
     logger: Logger,
     identities: Identities,
@@ -111,6 +114,8 @@ impl Api {
             bodies: BodyReader::new(limits.body_memory_bytes, limits.body_idle_timeout),
             reads,
             hashing: Arc::new(Semaphore::new(1)),
+            counting: Arc::new(Semaphore::new(1)),
+            quota_bytes: limits.quota_backend_bytes,
             metrics,
             logger,
         });
@@ -245,6 +250,9 @@ pub(super) fn answer(api: &Api, request: Request) -> impl Future<Output = Routed
     let (head, body) = request.into_parts();
     async move {
         let (route, answer) = match Target::parse(head.uri.path()) {
+            _ if api.pages_first && pages::is_reserved(head.uri.path()) => {
+                ("none", Box::pin(pages::answer_reserved(api, &head)).await)
+            }
             Ok(target) if api.handle.auth_stamp() == 0 => {
                 (target.route(), dispatch(api, target, &head, body).await)
             }
@@ -307,6 +315,9 @@ pub(super) async fn monitor(api: &Api, request: Request) -> Routed {
     let (head, _) = request.into_parts();
     let is_read = matches!(head.method, Method::GET | Method::HEAD);
     let (route, answer) = match Target::parse(head.uri.path()) {
+        _ if api.pages_first && pages::is_reserved(head.uri.path()) => {
+            ("none", pages::monitor_reserved(api, &head).await)
+        }
         Ok(Target::Operation(operation)) if is_read && operation.is_for_monitoring() => {
             (operation.route(), operations::answer(api, operation, &head).await)
         }

@@ -4,11 +4,14 @@
 //! and a key takes precedence: an endpoint is served only if no key has its name. Probes need an
 //! answer even without a quorum. The check for a key that this node has not seen yet therefore has
 //! a short timeout.
+//!
+//! A member that was started as etcd reserves the paths instead, and `/debug/vars`. They need no user.
+//! A key of such a name is reached with a percent-encoded letter, as in `/%68ealth`.
 
 use std::time::Duration;
 
 use axum::{
-    http::{StatusCode, request::Parts},
+    http::{Method, StatusCode, request::Parts},
     response::Response,
 };
 use bytes::Bytes;
@@ -18,13 +21,14 @@ use tokio::time::timeout;
 use super::{
     Api, RouteLabel, keys,
     operations::text,
-    refusal::json,
-    scrape::{self, Form},
+    refusal::{Refusal, json},
+    scrape,
     target::decode,
 };
 use crate::{
-    api::etcd::ETCD_VERSION,
+    api::etcd::{ETCD_VERSION, status},
     error::Rejected,
+    metrics::max_open_files,
     proto::etcdserverpb::{AlarmMember, AlarmType},
 };
 
@@ -32,6 +36,8 @@ use crate::{
 const TIMEOUT: Duration = Duration::from_millis(250);
 
 const PLAIN_TEXT: &str = "text/plain; charset=utf-8";
+
+const VARIABLES: &str = "/debug/vars";
 
 /// Query options that only reads of keys have.
 const OPTIONS_OF_KEYS: [&[u8]; 4] = [b"list", b"watch", b"revision", b"consistency"];
@@ -115,7 +121,7 @@ impl Check {
                 Err("alarm activated: CORRUPT".into())
             }
             Self::SerializableRead => read_own_state(api),
-            Self::LinearizableRead => api.handle.is_ready().await,
+            Self::LinearizableRead => read_linearizably(api).await,
             Self::NonLearner if api.handle.leadership().learner => {
                 Err("etcdserver: rpc not supported for learner".into())
             }
@@ -130,7 +136,7 @@ pub(super) async fn answer(api: &Api, key: &Bytes, head: &Parts) -> Option<Respo
     if !is_page(key) || Query::parse(head.uri.query()).is_for_a_key() {
         return None;
     }
-    if !api.pages_first && is_key(api, key).await {
+    if api.pages_first || is_key(api, key).await {
         return None;
     }
     answer_always(api, key, head).await
@@ -144,10 +150,66 @@ pub(super) async fn answer_always(api: &Api, key: &[u8], head: &Parts) -> Option
         Page::Version => version(api),
         Page::Health => health(api, &query).await,
         Page::Livez(checks) | Page::Readyz(checks) => run(api, checks, &query).await,
-        Page::Metrics => scrape::answer(api, &head.headers, Form::PlainText),
+        Page::Metrics => Box::pin(scrape::answer_as_etcd(api, &head.headers)).await,
     };
     answer.extensions_mut().insert(RouteLabel(page.label()));
     Some(answer)
+}
+
+/// Returns whether a member that was started as etcd reserves a raw path.
+pub(super) fn is_reserved(path: &str) -> bool {
+    let name = path.strip_prefix('/').unwrap_or(path);
+    is_page(name.as_bytes())
+        || path == VARIABLES
+        || name.starts_with("livez/")
+        || name.starts_with("readyz/")
+}
+
+/// Answers a request for a reserved path.
+pub(super) async fn answer_reserved(api: &Api, head: &Parts) -> Result<Response, Refusal> {
+    if !matches!(head.method, Method::GET | Method::HEAD) {
+        return Err(Refusal::method_not_allowed(&head.method, "GET, HEAD"));
+    }
+    let path = head.uri.path();
+    if path == VARIABLES {
+        return Ok(variables(api));
+    }
+    let page = answer_always(api, path.trim_start_matches('/').as_bytes(), head).await;
+    page.ok_or_else(|| Refusal::not_found("unknown_path", "no such check; ?verbose lists them"))
+}
+
+/// Answers a request for a reserved path on a listener for monitoring.
+pub(super) async fn monitor_reserved(api: &Api, head: &Parts) -> Result<Response, Refusal> {
+    match head.uri.path() {
+        "/version" | VARIABLES => {
+            Err(Refusal::not_found("unknown_path", "this page is on the client port"))
+        }
+        _ => answer_reserved(api, head).await,
+    }
+}
+
+/// Answers `/debug/vars`. Leaves out the command line, because the page needs no user.
+fn variables(api: &Api) -> Response {
+    let status = api.handle.status();
+    let state = match status.role {
+        "leader" => "StateLeader",
+        "candidate" => "StateCandidate",
+        _ => "StateFollower",
+    };
+    let variables = serde_json::json!({
+        "file_descriptor_limit": max_open_files(),
+        "raft.status": {
+            "id": format!("{:x}", status.id),
+            "term": status.term,
+            "commit": status.commit_index,
+            "lead": format!("{:x}", status.leader_id),
+            "raftState": state,
+            "applied": status.applied_index,
+        },
+    });
+    let mut answer = json(StatusCode::OK, &variables);
+    answer.extensions_mut().insert(RouteLabel(VARIABLES));
+    answer
 }
 
 /// Returns whether a key exists, as far as this node can tell within a short time.
@@ -216,6 +278,9 @@ async fn health(api: &Api, query: &Query) -> Response {
         Ok(()) => (StatusCode::OK, "true", String::new()),
         Err(reason) => (StatusCode::SERVICE_UNAVAILABLE, "false", reason),
     };
+    let activity = &api.metrics.activity;
+    let counter = if status.is_success() { &activity.healthy } else { &activity.unhealthy };
+    counter.inc();
     json(status, &Health { health, reason })
 }
 
@@ -238,9 +303,19 @@ async fn check_health(api: &Api, query: &Query) -> Result<(), String> {
     } else if leadership.leader_id == 0 {
         return Err("RAFT NO LEADER".into());
     } else {
-        api.handle.is_ready().await
+        read_linearizably(api).await
     };
     read.map_err(|why| format!("RANGE ERROR:{why}"))
+}
+
+/// Checks that a linearizable read succeeds. Started as etcd, a learner passes too, and errors have
+/// etcd's texts.
+async fn read_linearizably(api: &Api) -> Result<(), String> {
+    if !api.pages_first || api.handle.leadership().cluster_id == 0 {
+        return api.handle.is_ready().await;
+    }
+    let read = api.handle.read().await.map(drop);
+    read.map_err(|why| status::rejected(why, api.handle.leadership()).message().to_owned())
 }
 
 /// Checks that this node can read its own state. A node that belongs to no cluster yet passes: it

@@ -1,12 +1,22 @@
 //! Serves the metrics in the text format that the client prefers.
 
+use std::{sync::Arc, time::Duration};
+
 use axum::{
     http::{HeaderMap, header::ACCEPT},
     response::Response,
 };
+use tokio::time::timeout;
 
 use super::{Api, operations::text};
-use crate::metrics::{self, DatabaseSample};
+use crate::{
+    api::etcd::ETCD_VERSION,
+    metrics::{self, DatabaseSample, EtcdSample, Sample},
+    proto::etcdserverpb::RangeRequest,
+};
+
+/// Time that a scrape waits for the keys to be counted. The count goes on afterwards.
+const COUNT_TIMEOUT: Duration = Duration::from_secs(1);
 
 const OPEN_METRICS: &str = "application/openmetrics-text";
 const PLAIN_TEXT: &str = "text/plain";
@@ -46,17 +56,51 @@ fn weight(headers: &HeaderMap, media_type: &str) -> f32 {
     weights.fold(0.0, f32::max)
 }
 
-/// Answers with all metrics.
+/// Answers with the metrics under metastore's names.
 pub(super) fn answer(api: &Api, headers: &HeaderMap, usual: Form) -> Response {
-    let encoded = scrape(api);
+    respond(api.metrics.scrape(&sample(api), None), headers, usual)
+}
+
+/// Answers with the metrics under metastore's names and under etcd's.
+pub(super) async fn answer_as_etcd(api: &Api, headers: &HeaderMap) -> Response {
+    if api.metrics.keys.get().is_none() {
+        let _in_time = timeout(COUNT_TIMEOUT, tokio::spawn(count_keys(api.clone()))).await;
+    }
+    let view = api.handle.examine().ok();
+    let etcd = EtcdSample {
+        server_version: ETCD_VERSION.to_owned(),
+        cluster_version: ETCD_VERSION.to_owned(),
+        compacted: view.and_then(|view| view.compacted().map_err(|fatal| api.fail(fatal)).ok()),
+        used_bytes: api.handle.state_used_bytes().await,
+    };
+    respond(api.metrics.scrape(&sample(api), Some(&etcd)), headers, Form::PlainText)
+}
+
+/// Counts the keys. If that fails, as after a compaction meanwhile, the next scrape tries again.
+async fn count_keys(api: Api) {
+    let Ok(_turn) = Arc::clone(&api.counting).try_acquire_owned() else { return };
+    let at = api.metrics.keys.tally();
+    let Ok(view) = api.handle.examine() else { return };
+    let everything = RangeRequest {
+        key: "\0".into(),
+        range_end: "\0".into(),
+        revision: at.revision.cast_signed(),
+        count_only: true,
+        ..RangeRequest::default()
+    };
+    if let Ok(Ok(found)) = api.read_aside(move || view.range(&everything, u64::MAX)).await {
+        api.metrics.keys.counted(at, found.count);
+    }
+}
+
+fn respond(encoded: String, headers: &HeaderMap, usual: Form) -> Response {
     match Form::preferred(headers, usual) {
         Form::OpenMetrics => text(metrics::CONTENT_TYPE, encoded),
         Form::PlainText => text(metrics::PLAIN_TEXT, metrics::from_open_metrics(&encoded)),
     }
 }
 
-fn scrape(api: &Api) -> String {
-    let status = api.handle.status();
+fn sample(api: &Api) -> Sample {
     let databases: Vec<_> = api
         .handle
         .storage_metrics()
@@ -73,7 +117,19 @@ fn scrape(api: &Api) -> String {
             background_errors: rocks.background_errors,
         })
         .collect();
-    api.metrics.encode(&status, &databases)
+    let alarms = api.handle.alarms();
+    let disk_bytes = rustix::fs::statvfs(api.handle.scratch_dir()).ok().map(|disk| {
+        (disk.f_bavail.saturating_mul(disk.f_frsize), disk.f_blocks.saturating_mul(disk.f_frsize))
+    });
+    Sample {
+        node: api.handle.status(),
+        databases,
+        peers: api.handle.peer_traffic(),
+        alarms: alarms.alarms.iter().map(|it| (it.member_id, it.alarm().as_str_name())).collect(),
+        store_bytes: api.handle.state_size_bytes().ok(),
+        quota_bytes: Some(api.quota_bytes).filter(|&quota| quota > 0),
+        disk_bytes,
+    }
 }
 
 #[cfg(test)]

@@ -187,7 +187,7 @@ impl<R: Reader> Export<'_, R> {
 }
 
 /// Returns the changes from a revision on with their positions, ascending.
-fn changes<R: Reader>(
+pub(super) fn changes<R: Reader>(
     reader: &R,
     from: u64,
 ) -> impl Iterator<Item = Result<((u64, u32), Change), Fatal>> {

@@ -5,6 +5,7 @@
 //! their revisions. Members, their configuration and the log position are not included: a restore
 //! creates a new cluster.
 
+mod checksum;
 mod contents;
 mod export;
 mod import;
@@ -14,6 +15,7 @@ use std::{fmt, io};
 
 use crate::{error::Fatal, storage::bolt};
 
+pub(super) use checksum::checksum;
 pub use contents::Contents;
 pub use export::Exported;
 pub(super) use export::export;

@@ -26,8 +26,9 @@ use crate::{
     watch::{Effect, EventsPage, Hub, Input, Notice, PageRequest},
 };
 
-/// Unit of time of the hub.
-const TICK: Duration = Duration::from_secs(1);
+/// Minimum number of ticks in the interval between progress notifications. After an event, the next
+/// notification may come one tick early.
+const MIN_TICKS: u32 = 4;
 
 /// Maximum number of requests handled before looking for newly applied batches again.
 const MAX_RUN: usize = 256;
@@ -35,6 +36,14 @@ const MAX_RUN: usize = 256;
 /// Result of a read: a page of the history, or the revision of the last compaction if that removed
 /// the requested revisions.
 type Page = (PageRequest, Result<Result<EventsPage, u64>, Fatal>);
+
+/// Divides the interval between progress notifications evenly into ticks of at most a second.
+/// Returns the length of a tick and their number.
+pub(in crate::node) fn ticks_of(progress: Duration) -> (Duration, u64) {
+    let seconds = u32::try_from(progress.as_millis().div_ceil(1000)).unwrap_or(u32::MAX);
+    let ticks = seconds.max(MIN_TICKS);
+    (progress / ticks, ticks.into())
+}
 
 /// Owns the hub and carries out its decisions.
 pub(in crate::node) struct WatchPump<E> {
@@ -62,19 +71,19 @@ pub(in crate::node) struct Outlet {
 }
 
 impl<E: Engine> WatchPump<E> {
-    /// Runs until the node stops, and then ends all streams.
+    /// Runs until the node stops, and then ends all streams. `tick` is the hub's unit of time.
     ///
     /// # Errors
     /// When the history cannot be read.
-    pub async fn run(mut self) -> Result<(), Fatal> {
+    pub async fn run(mut self, tick: Duration) -> Result<(), Fatal> {
         let cancel = self.cancel.clone();
-        let ended = cancel.run_until_cancelled(self.pump()).await;
+        let ended = cancel.run_until_cancelled(self.pump(tick)).await;
         self.permits.close();
         ended.unwrap_or(Ok(()))
     }
 
-    async fn pump(&mut self) -> Result<(), Fatal> {
-        let mut ticks = interval(TICK);
+    async fn pump(&mut self, tick: Duration) -> Result<(), Fatal> {
+        let mut ticks = interval(tick);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         let mut requests = Vec::new();
         loop {
@@ -82,7 +91,7 @@ impl<E: Engine> WatchPump<E> {
             if is_marked_corrupt {
                 self.outlets.clear();
             }
-            let mut input = None;
+            let (mut input, mut tick_delay) = (None, None);
             tokio::select! {
                 received = self.requests.recv_many(&mut requests, MAX_RUN) => {
                     // Happens when the node and all streams are gone.
@@ -92,7 +101,7 @@ impl<E: Engine> WatchPump<E> {
                 // `until` returns `false` when the apply thread is gone.
                 changed = self.corruption_mark.until(!is_marked_corrupt) => if !changed { return Ok(()) },
                 Some(page) = self.pages.join_next() => input = Some(to_input(page)?),
-                _ = ticks.tick() => input = Some(Input::Tick),
+                due = ticks.tick() => tick_delay = Some(due.elapsed()),
             }
             // Before the requests: a new watch must not receive changes that were applied before it
             // was opened.
@@ -101,6 +110,9 @@ impl<E: Engine> WatchPump<E> {
             }
             if let Some(input) = input {
                 self.handle(input);
+            }
+            if let Some(delay) = tick_delay {
+                self.tick(delay.as_nanos() / tick.as_nanos());
             }
             for requested in requests.drain(..) {
                 self.request(requested.request);
@@ -113,6 +125,19 @@ impl<E: Engine> WatchPump<E> {
             self.metrics.watches.set(self.hub.watches() as u64);
             self.metrics.watch_queued_bytes.set(self.hub.queued_bytes() as u64);
         }
+    }
+
+    /// Advances the hub's clock. Makes up for a few missed ticks, so that the delays of a busy member
+    /// do not add up, and a long pause causes no burst of notifications.
+    fn tick(&mut self, missed: u128) {
+        for _ in 0..(1 + missed).min(MIN_TICKS.into()) {
+            self.handle(Input::Tick);
+        }
+        let (behind, queued) = self.hub.lag();
+        let activity = &self.metrics.activity;
+        activity.watch_streams.set(self.outlets.len() as u64);
+        activity.slow_watches.set(behind as u64);
+        activity.queued_notices.set(queued as u64);
     }
 
     fn request(&mut self, request: Request) {
@@ -187,4 +212,21 @@ fn to_input(page: Result<Page, JoinError>) -> Result<Input, Fatal> {
         Fatal::new(format!("reading changes for watches failed: {cause}"), "report this as a bug")
     })?;
     Ok(Input::Page { request, page: page? })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ticks_add_up_to_the_progress_interval() {
+        for (interval, tick, ticks) in
+            [(100, 25, 4), (1100, 275, 4), (4500, 900, 5), (600_000, 1000, 600)]
+        {
+            assert_eq!(
+                ticks_of(Duration::from_millis(interval)),
+                (Duration::from_millis(tick), ticks)
+            );
+        }
+    }
 }

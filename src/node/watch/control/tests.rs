@@ -66,7 +66,7 @@ impl Site {
             Metrics::new(),
             cancel.clone(),
         );
-        let pump = tokio::spawn(pump.run());
+        let pump = tokio::spawn(pump.run(std::time::Duration::from_secs(1)));
         Self { machine, feed, view, alarms, watching: Arc::new(watching), cancel, pump }
     }
 
