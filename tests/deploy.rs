@@ -11,7 +11,7 @@ use std::{
 use clap::{Command, CommandFactory as _};
 use metastore::{
     cli::Cli,
-    metrics::{DatabaseSample, Metrics, NodeStatus},
+    metrics::{DatabaseSample, Metrics, Sample},
 };
 use saphyr_parser::Parser;
 
@@ -65,7 +65,15 @@ fn series() -> BTreeSet<String> {
     metrics.observe_http("PUT", "/{key}", 204, Duration::ZERO);
     metrics.observe_grpc("/etcdserverpb.KV/Put", "OK", Duration::ZERO);
     let database = DatabaseSample { name: "state", ..DatabaseSample::default() };
-    let encoded = metrics.encode(&NodeStatus::default(), &[database]);
+    let sample = Sample {
+        databases: vec![database],
+        peers: vec![(2, Default::default())],
+        store_bytes: Some(1),
+        quota_bytes: Some(1),
+        disk_bytes: Some((1, 1)),
+        ..Sample::default()
+    };
+    let encoded = metrics.scrape(&sample, None);
     let samples = encoded.lines().filter(|line| !line.starts_with('#'));
     samples.filter_map(|line| line.split(['{', ' ']).next()).map(str::to_owned).collect()
 }

@@ -62,13 +62,35 @@ groups:
           runbook: docs/operations.md#exit-codes-and-signals
 
       - alert: MetastoreManyElections
-        expr: max by (job) (changes(metastore_raft_term[15m])) > 3
+        expr: max by (job) (increase(metastore_raft_leader_changes_total[15m])) >= 4
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }} had {{ $value }} new terms in 15 minutes"
+          summary: "{{ $labels.job }} had {{ $value | humanize }} leader changes in 15 minutes"
           description: >-
             The network or the disks are too slow for the election timeout. If the members' fsync
             times are short, it is the network: raise --election-timeout on all members.
+          runbook: docs/configuration.md#timing
+
+      - alert: MetastorePeerUnreachable
+        expr: metastore_peer_connected == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Member {{ $labels.instance }} cannot reach member {{ $labels.peer }}
+          description: >-
+            If that member runs, check the network and the certificates between the two. The log of
+            the first one names the error.
+          runbook: docs/operations.md#failures-and-recovery
+
+      - alert: MetastoreSlowPeer
+        expr: histogram_quantile(0.9, rate(metastore_peer_round_trip_seconds_bucket[5m])) > 0.1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Round trips from {{ $labels.instance }} to member {{ $labels.peer }} take {{ $value | humanizeDuration }}
+          description: >-
+            That is longer than the default heartbeat interval. Check the network, or raise
+            --heartbeat-interval and --election-timeout on all members.
           runbook: docs/configuration.md#timing
 
       - alert: MetastoreMemberBehind
@@ -163,23 +185,49 @@ groups:
             programs that write to it.
           runbook: docs/operations.md#a-disk-is-slow
 
-      # The free space comes from node_exporter, if the data have a file system of their own, or
-      # from the kubelet.
       - alert: MetastoreDiskAlmostFull
-        expr: |
-          node_filesystem_avail_bytes{mountpoint="/var/lib/metastore"}
-            / node_filesystem_size_bytes{mountpoint="/var/lib/metastore"} < 0.15
-          or
-          kubelet_volume_stats_available_bytes{persistentvolumeclaim=~"data-metastore-.+"}
-            / kubelet_volume_stats_capacity_bytes{persistentvolumeclaim=~"data-metastore-.+"} < 0.15
+        expr: metastore_disk_free_bytes / metastore_disk_size_bytes < 0.15
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: Only {{ $value | humanizePercentage }} of a metastore disk is free
+          summary: Only {{ $value | humanizePercentage }} of the disk of {{ $labels.instance }} is free
           description: >-
             A member stops when its disk is full. Compact the history, enlarge the disk, and set a
             quota.
           runbook: docs/operations.md#full-disk-and-quota
+
+      - alert: MetastoreQuotaAlmostUsed
+        expr: metastore_store_size_bytes / metastore_store_quota_bytes > 0.85
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Member {{ $labels.instance }} uses {{ $value | humanizePercentage }} of its quota
+          description: >-
+            Beyond the quota, the cluster refuses puts. Delete keys and compact the history, or
+            raise the quota.
+          runbook: docs/operations.md#set-a-quota
+
+      - alert: MetastoreNoSpace
+        expr: max by (job, member) (metastore_alarm{alarm="nospace"}) == 1
+        labels: {severity: critical}
+        annotations:
+          summary: Member {{ $labels.member }} of {{ $labels.job }} has exceeded its quota
+          description: >-
+            The cluster refuses puts. Delete keys, compact, and disarm the alarm.
+          runbook: docs/operations.md#clear-a-nospace-alarm
+
+      # A member forgets the time when it restarts, so the rule looks at past values too.
+      - alert: MetastoreNoRecentBackup
+        expr: |
+          time() - max by (job) (max_over_time(metastore_snapshot_fetched_timestamp_seconds[1d]))
+            > 24 * 3600
+        for: 2h
+        labels: {severity: warning}
+        annotations:
+          summary: Nobody has fetched a snapshot of {{ $labels.job }} for more than a day
+          description: >-
+            Save a snapshot, and check the job that should do so.
+          runbook: docs/operations.md#back-up
 
       - alert: MetastoreWritesStopped
         expr: metastore_rocksdb_write_stopped == 1
@@ -202,13 +250,10 @@ groups:
           runbook: docs/operations.md#the-disk-is-full-or-fails
 
       - alert: MetastoreMemberCorrupt
-        expr: |
-          sum by (job, instance) (
-            increase(metastore_grpc_request_duration_seconds_count{code="DATA_LOSS"}[10m])
-          ) > 0
+        expr: max by (job, member) (metastore_alarm{alarm="corrupt"}) == 1
         labels: {severity: critical}
         annotations:
-          summary: Member {{ $labels.instance }} refuses requests, because its data are damaged
+          summary: The data of member {{ $labels.member }} of {{ $labels.job }} are damaged
           description: >-
             Its state differs from that of the majority. Replace the member, then disarm the CORRUPT
             alarm.

@@ -76,12 +76,12 @@ tests:
         exp_samples:
           - {labels: '{alertname="MetastoreMemberRestarts",instance="2"}', value: 1}
 
-  - name: MetastoreManyElections needs more than three new terms
+  - name: MetastoreManyElections needs more than three leader changes
     interval: 1m
     input_series:
-      - {series: 'metastore_raft_term{job="metastore-a",instance="1"}', values: 1 2 3 4 4x8}
-      - {series: 'metastore_raft_term{job="metastore-b",instance="1"}', values: 1 2 3 4 5x8}
-      - {series: 'metastore_raft_term{job="metastore-b",instance="2"}', values: 1 2 3 4 5x8}
+      - {series: 'metastore_raft_leader_changes_total{job="metastore-a",instance="1"}', values: 1 2 3 4 4x8}
+      - {series: 'metastore_raft_leader_changes_total{job="metastore-b",instance="1"}', values: 1 2 3 4 5x8}
+      - {series: 'metastore_raft_leader_changes_total{job="metastore-b",instance="2"}', values: 1 2 3 4 5x8}
     promql_expr_test:
       - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
         eval_time: 10m
@@ -201,23 +201,90 @@ tests:
         exp_samples:
           - {labels: '{alertname="MetastoreSlowFsync",instance="2"}', value: 1}
 
-  - name: MetastoreDiskAlmostFull reads node_exporter and the kubelet
+  - name: MetastoreDiskAlmostFull compares free space and size
     interval: 1m
     input_series:
-      - {series: 'node_filesystem_avail_bytes{instance="1",mountpoint="/var/lib/metastore"}', values: 20x10}
-      - {series: 'node_filesystem_size_bytes{instance="1",mountpoint="/var/lib/metastore"}', values: 100x10}
-      - {series: 'node_filesystem_avail_bytes{instance="2",mountpoint="/var/lib/metastore"}', values: 10x10}
-      - {series: 'node_filesystem_size_bytes{instance="2",mountpoint="/var/lib/metastore"}', values: 100x10}
-      - {series: 'kubelet_volume_stats_available_bytes{instance="3",persistentvolumeclaim="data-metastore-1"}', values: 10x10}
-      - {series: 'kubelet_volume_stats_capacity_bytes{instance="3",persistentvolumeclaim="data-metastore-1"}', values: 100x10}
-      - {series: 'kubelet_volume_stats_available_bytes{instance="3",persistentvolumeclaim="another"}', values: 10x10}
-      - {series: 'kubelet_volume_stats_capacity_bytes{instance="3",persistentvolumeclaim="another"}', values: 100x10}
+      - series: metastore_disk_free_bytes{job="metastore",instance="1"}
+        values: 20x10
+      - series: metastore_disk_size_bytes{job="metastore",instance="1"}
+        values: 100x10
+      - series: metastore_disk_free_bytes{job="metastore",instance="2"}
+        values: 10x10
+      - series: metastore_disk_size_bytes{job="metastore",instance="2"}
+        values: 100x10
     promql_expr_test:
       - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
         eval_time: 5m
         exp_samples:
           - {labels: '{alertname="MetastoreDiskAlmostFull",instance="2"}', value: 1}
-          - {labels: '{alertname="MetastoreDiskAlmostFull",instance="3"}', value: 1}
+
+  - name: MetastoreQuotaAlmostUsed needs a quota
+    interval: 1m
+    input_series:
+      - series: metastore_store_size_bytes{job="metastore",instance="1"}
+        values: 85x20
+      - series: metastore_store_quota_bytes{job="metastore",instance="1"}
+        values: 100x20
+      - series: metastore_store_size_bytes{job="metastore",instance="2"}
+        values: 86x20
+      - series: metastore_store_quota_bytes{job="metastore",instance="2"}
+        values: 100x20
+      - series: metastore_store_size_bytes{job="metastore",instance="3"}
+        values: 999x20
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{alertname="MetastoreQuotaAlmostUsed",instance="2"}', value: 1}
+
+  - name: MetastoreNoRecentBackup remembers a snapshot across a restart
+    interval: 1h
+    input_series:
+      - series: metastore_snapshot_fetched_timestamp_seconds{job="metastore-a",instance="1"}
+        values: 0x9 36000 0x20
+      - series: metastore_snapshot_fetched_timestamp_seconds{job="metastore-a",instance="2"}
+        values: 0x30
+      - series: metastore_snapshot_fetched_timestamp_seconds{job="metastore-b",instance="1"}
+        values: 0 3600x30
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 28h
+        exp_samples:
+          - {labels: '{alertname="MetastoreNoRecentBackup",job="metastore-b"}', value: 1}
+
+  - name: MetastorePeerUnreachable allows for a restart
+    interval: 1m
+    input_series:
+      - series: metastore_peer_connected{job="metastore",instance="1",peer="2"}
+        values: 1 1 1 0x10
+      - series: metastore_peer_connected{job="metastore",instance="1",peer="3"}
+        values: 0x10
+    promql_expr_test:
+      - expr: count by (alertname, peer) (ALERTS{alertstate="firing"})
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{alertname="MetastorePeerUnreachable",peer="3"}', value: 1}
+
+  - name: MetastoreSlowPeer looks at the slowest of 10
+    interval: 1m
+    input_series:
+      - series: metastore_peer_round_trip_seconds_bucket{job="metastore",instance="1",peer="2",le="0.08"}
+        values: 0+19x20
+      - series: metastore_peer_round_trip_seconds_bucket{job="metastore",instance="1",peer="2",le="0.16"}
+        values: 0+20x20
+      - series: metastore_peer_round_trip_seconds_bucket{job="metastore",instance="1",peer="2",le="+Inf"}
+        values: 0+20x20
+      - series: metastore_peer_round_trip_seconds_bucket{job="metastore",instance="1",peer="3",le="0.08"}
+        values: 0+10x20
+      - series: metastore_peer_round_trip_seconds_bucket{job="metastore",instance="1",peer="3",le="0.16"}
+        values: 0+20x20
+      - series: metastore_peer_round_trip_seconds_bucket{job="metastore",instance="1",peer="3",le="+Inf"}
+        values: 0+20x20
+    promql_expr_test:
+      - expr: count by (alertname, peer) (ALERTS{alertstate="firing"})
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{alertname="MetastoreSlowPeer",peer="3"}', value: 1}
 
   - name: MetastoreWritesStopped and MetastoreDatabaseErrors name the database
     interval: 1m
@@ -233,18 +300,25 @@ tests:
           - {labels: '{alertname="MetastoreWritesStopped",database="state"}', value: 1}
           - {labels: '{alertname="MetastoreDatabaseErrors",database="raft"}', value: 1}
 
-  - name: MetastoreMemberCorrupt follows the answers of a damaged member
+  - name: MetastoreMemberCorrupt and MetastoreNoSpace fire once, though every member reports them
     interval: 1m
     input_series:
-      - series: metastore_grpc_request_duration_seconds_count{job="metastore",instance="1",method="/etcdserverpb.KV/Range",code="UNAVAILABLE"}
-        values: 0+10x20
-      - series: metastore_grpc_request_duration_seconds_count{job="metastore",instance="2",method="/etcdserverpb.KV/Range",code="DATA_LOSS"}
-        values: 0+1x20
+      - series: metastore_alarm{job="metastore",instance="1",member="1",alarm="corrupt"}
+        values: 0x10
+      - series: metastore_alarm{job="metastore",instance="1",member="2",alarm="corrupt"}
+        values: 1x10
+      - series: metastore_alarm{job="metastore",instance="2",member="2",alarm="corrupt"}
+        values: 1x10
+      - series: metastore_alarm{job="metastore",instance="1",member="1",alarm="nospace"}
+        values: 1x10
+      - series: metastore_alarm{job="metastore",instance="2",member="2",alarm="nospace"}
+        values: 0x10
     promql_expr_test:
-      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+      - expr: count by (alertname, member) (ALERTS{alertstate="firing"})
         eval_time: 5m
         exp_samples:
-          - {labels: '{alertname="MetastoreMemberCorrupt",instance="2"}', value: 1}
+          - {labels: '{alertname="MetastoreMemberCorrupt",member="2"}', value: 1}
+          - {labels: '{alertname="MetastoreNoSpace",member="1"}', value: 1}
 
   - name: MetastoreUndecidedConsistencyCheck remembers a check for a day
     interval: 10m
