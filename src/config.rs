@@ -4,6 +4,7 @@
 //! Each component takes only the values it needs.
 
 mod addresses;
+mod listeners;
 mod place;
 mod quantity;
 mod slips;
@@ -16,15 +17,16 @@ use std::{path::PathBuf, time::Duration};
 
 use crate::error::Fatal;
 
-pub use addresses::{Addresses, Listener, Purpose};
+pub use addresses::Addresses;
+pub use listeners::{ClientRules, ListenAddress, Listener, Purpose, Security};
 pub use place::{check_path, printable, stored_members};
 pub use quantity::{parse_count, parse_duration, parse_length, parse_port_number, parse_size};
 pub use slips::too_short;
 pub use tls::{Side, Tls, TlsPort, TlsVersion, parse_names};
 pub use urls::{
     ClusterEntry, client_url, http_url, is_https, is_unspecified, normalize_host,
-    normalize_peer_url, normalize_url, parse_cluster, parse_id, read_cluster, split_url,
-    start_command, url_like,
+    normalize_peer_url, normalize_url, parse_cluster, parse_id, read_cluster, socket_path,
+    split_url, start_command, url_like,
 };
 pub use users::{JwtOptions, TokenKind, Users};
 pub use web::Web;
@@ -73,7 +75,7 @@ pub enum LogFormat {
     Text,
     /// One JSON object per line.
     Json,
-    /// The same, with the names that etcd has for levels.
+    /// The same, with etcd's fields and its names for levels.
     EtcdJson,
 }
 

@@ -1,7 +1,9 @@
-//! Writes log lines to standard error.
+//! Writes log lines to standard error, or to other [`Outputs`].
 //!
 //! A thread of its own writes them, so that a slow terminal or pipe never blocks the threads of
 //! raft. When its queue is full, lines are dropped, and their number is logged instead.
+
+mod outputs;
 
 use std::{
     any::Any,
@@ -20,6 +22,8 @@ use slog_term::{FullFormat, PlainSyncDecorator};
 use time::OffsetDateTime;
 
 use crate::config::LogFormat;
+
+pub use outputs::Outputs;
 
 /// Maximum number of queued lines: enough for a burst during a start or an election. A line is well
 /// under a kilobyte.
@@ -46,16 +50,21 @@ impl Drop for LogGuard {
 /// From then on, a panic in any thread is logged as one line and aborts the process. Without the
 /// missing thread, the others could no longer keep their guarantees.
 pub fn start(format: LogFormat, level: Level) -> (Logger, LogGuard) {
+    start_to(Outputs::default(), format, level)
+}
+
+/// Does the same as [`start`], with other destinations.
+pub fn start_to(outputs: Outputs, format: LogFormat, level: Level) -> (Logger, LogGuard) {
     let (drain, thread) = match format {
-        LogFormat::Text => queued(text(io::stderr())),
-        LogFormat::Json => queued(json(io::stderr(), level_name)),
-        LogFormat::EtcdJson => queued(json(io::stderr(), etcd_level_name)),
+        LogFormat::Text => queued(text(outputs.clone())),
+        LogFormat::Json => queued(json(outputs.clone())),
+        LogFormat::EtcdJson => queued(etcd_json(outputs.clone())),
     };
     let thread = Arc::new(Mutex::new(Some(thread)));
     let hook_thread = Arc::clone(&thread);
     std::panic::set_hook(Box::new(move |panic| {
         flush(&hook_thread);
-        log_panic(format, panic);
+        log_panic(outputs.clone(), format, panic);
         std::process::abort();
     }));
     let logger = Logger::root(LevelFilter::new(drain, level).ignore_res(), o!());
@@ -93,8 +102,8 @@ where
 }
 
 /// Writes each line with one system call, so that lines of several processes on one pipe are not
-/// mixed. `level` returns the names of the levels.
-fn json<W: Write>(out: W, level: fn(Level) -> &'static str) -> Json<BufWriter<W>> {
+/// mixed.
+fn json<W: Write>(out: W) -> Json<BufWriter<W>> {
     // The same keys as slog-json's own, but with the full name of the level, because log collectors
     // do not know `DEBG`.
     let keys = o!(
@@ -102,10 +111,31 @@ fn json<W: Write>(out: W, level: fn(Level) -> &'static str) -> Json<BufWriter<W>
             let now = OffsetDateTime::now_utc();
             format!("{}.{:09}Z", date_and_time(now), now.nanosecond())
         }),
-        "level" => FnValue(move |record: &Record<'_>| level(record.level())),
+        "level" => FnValue(|record: &Record<'_>| level_name(record.level())),
         "msg" => PushFnValue(|record: &Record<'_>, value: PushFnValueSerializer<'_>| {
             value.emit(record.msg())
         }),
+    );
+    Json::new(BufWriter::new(out)).set_flush(true).add_key_value(keys).build()
+}
+
+/// Does the same as [`json`], with etcd's fields.
+fn etcd_json<W: Write>(out: W) -> Json<BufWriter<W>> {
+    // slog writes the last key first.
+    let keys = o!(
+        "msg" => PushFnValue(|record: &Record<'_>, value: PushFnValueSerializer<'_>| {
+            value.emit(record.msg())
+        }),
+        "caller" => FnValue(|record: &Record<'_>| {
+            let path = record.file();
+            let start = path.rmatch_indices('/').nth(1).map_or(0, |(slash, _)| slash + 1);
+            format!("{}:{}", &path[start..], record.line())
+        }),
+        "ts" => FnValue(|_: &Record<'_>| {
+            let now = OffsetDateTime::now_utc();
+            format!("{}.{:06}Z", date_and_time(now), now.microsecond())
+        }),
+        "level" => FnValue(|record: &Record<'_>| etcd_level_name(record.level())),
     );
     Json::new(BufWriter::new(out)).set_flush(true).add_key_value(keys).build()
 }
@@ -145,15 +175,15 @@ fn date_and_time(now: OffsetDateTime) -> String {
     format!("{year:04}-{:02}-{day:02}T{hour:02}:{minute:02}:{second:02}", u8::from(month))
 }
 
-fn log_panic(format: LogFormat, panic: &PanicHookInfo<'_>) {
+fn log_panic(outputs: Outputs, format: LogFormat, panic: &PanicHookInfo<'_>) {
     let message = panic_message(panic.payload());
     let place = panic.location().map_or_else(|| "unknown".to_owned(), ToString::to_string);
     let thread = std::thread::current().name().unwrap_or("unnamed").to_owned();
     let logger = match format {
-        LogFormat::Text => Logger::root(text(io::stderr()).ignore_res(), o!()),
+        LogFormat::Text => Logger::root(text(outputs).ignore_res(), o!()),
         LogFormat::Json | LogFormat::EtcdJson => {
-            let level = if format == LogFormat::Json { level_name } else { etcd_level_name };
-            Logger::root(std::sync::Mutex::new(json(io::stderr(), level)).ignore_res(), o!())
+            let drain = if format == LogFormat::Json { json(outputs) } else { etcd_json(outputs) };
+            Logger::root(std::sync::Mutex::new(drain).ignore_res(), o!())
         }
     };
     crit!(logger, "internal error, the process is aborted: {}", message;
@@ -213,7 +243,7 @@ mod tests {
     #[test]
     fn a_json_line_is_one_object() {
         let output = Output::default();
-        let drain = std::sync::Mutex::new(json(output.clone(), level_name));
+        let drain = std::sync::Mutex::new(json(output.clone()));
         let logger = Logger::root(drain.ignore_res(), o!());
         info!(logger, "ready to serve client requests"; "port" => 12380);
         let line = output.text();
@@ -229,7 +259,7 @@ mod tests {
     #[test]
     fn levels_have_the_names_that_collectors_know_in_json() {
         let output = Output::default();
-        let drain = std::sync::Mutex::new(json(output.clone(), level_name));
+        let drain = std::sync::Mutex::new(json(output.clone()));
         let logger = Logger::root(drain.ignore_res(), o!());
         slog::crit!(logger, "1");
         slog::error!(logger, "2");

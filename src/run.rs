@@ -1,5 +1,6 @@
 //! Runs a node and its client API, from start to stop.
 
+mod listeners;
 mod signals;
 mod supervisor;
 mod workers;
@@ -17,21 +18,16 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     api::{self, Api},
-    config::{Config, Listener, Purpose, Side, url_like},
+    config::Config,
     error::Fatal,
     metrics::Metrics,
-    net::{
-        listener::{self, Service, Sockets},
-        tls::Acceptor,
-    },
+    net::tls::Acceptor,
     node::Node,
 };
 
+use listeners::Listeners;
 use signals::{Signals, Stop};
 use workers::Workers;
-
-/// Maximum number of connections to the port for monitoring.
-const MONITORING_CONNECTIONS: usize = 256;
 
 /// Maximum time for running requests to finish when the node stops.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(1000);
@@ -100,6 +96,12 @@ async fn serve(config: Config, clients: &Handle, stop: &Stop, logger: Logger) ->
     supervisor::ready(&logger);
     let ended = tokio::select! {
         ended = serving.node.ended() => {
+            if ended.is_ok() {
+                // In etcd's words, because start scripts wait for them.
+                slog::warn!(logger, "server error";
+                    "error" => "the member has been permanently removed from the cluster");
+                slog::warn!(logger, "data-dir used by this member must be removed");
+            }
             supervisor::stopping(&logger);
             ended
         }
@@ -131,7 +133,7 @@ impl Serving {
     /// Starts a node, and its API on the worker threads for `clients`.
     ///
     /// # Errors
-    /// Fails if either cannot start: see [`Node::start`] and [`listener::bind`].
+    /// Fails if either cannot start: see [`Node::start`] and [`crate::net::bind::bind`].
     pub async fn start(config: Config, clients: &Handle, logger: Logger) -> Result<Self, Fatal> {
         // Before anything is stored or listened on: a file that cannot be used ends the start.
         let acceptor = Acceptor::for_clients(&config, &logger)?;
@@ -145,29 +147,12 @@ impl Serving {
             ..api::Limits::new(config.max_request_bytes)
         };
         let authentication = api::Authentication::new(&config.users)?;
-        let waiting = |why: &Fatal| {
-            slog::warn!(logger, "waiting for the host name in --host to resolve: {why}");
-        };
-        let socket =
-            listener::bind_when_named(&config.host, config.port, "--port", waiting).await?;
-        // This needs the address of the host's name, because access depends on whether it is a
-        // loopback address.
-        let access = api::Access::new(&config, &config.host);
-        let limits = api::Limits { access, authentication, ..limits };
-        let others = Opened::all(&config, &logger)?;
-        let scheme = if acceptor.has_tls() { "https://" } else { "http://" };
-        let address = url_like(scheme, &config.host, config.port);
+        let limits = api::Limits { authentication, ..limits };
+        let listeners = Listeners::open(&config, acceptor, &logger).await?;
         let node = Node::start(config, clients, metrics.clone(), logger.clone()).await?;
         let api = Api::new(node.handle(), limits, metrics, logger.clone());
         let cancel = CancellationToken::new();
-        let mut listeners = Vec::new();
-        // Each connection needs an open file, whichever listener accepts it.
-        let places = listener::ConnectionLimits::allowed().clients / (1 + others.len());
-        for other in others {
-            listeners.push(other.listen(clients, &api, places, &cancel, &logger)?);
-        }
-        listeners.push(listen(clients, acceptor, socket, api, places, &cancel, &logger)?);
-        slog::info!(logger, "listening for clients on {address}");
+        let listeners = listeners.serve(clients, &api, &cancel)?;
         Ok(Self { node, listeners, cancel, logger })
     }
 
@@ -189,78 +174,4 @@ impl Serving {
             slog::warn!(self.logger, "stopping although requests are still under way");
         }
     }
-}
-
-/// Listener beside the first one, before the node has started.
-struct Opened {
-    config: Listener,
-    socket: Sockets,
-    acceptor: Acceptor,
-    access: api::Access,
-}
-
-impl Opened {
-    fn all(config: &Config, logger: &Logger) -> Result<Vec<Self>, Fatal> {
-        let open = |other: Listener| {
-            let acceptor = match other.is_secure {
-                true => Acceptor::for_clients(config, logger)?,
-                false => Acceptor::plain(Side::Client, logger.clone()),
-            };
-            let setting = match other.purpose {
-                Purpose::Clients => "--listen-client-urls",
-                Purpose::Monitoring => "--metrics-port",
-            };
-            let socket = listener::bind(&other.host, other.port, setting)?;
-            let access = api::Access::new(config, &other.host);
-            Ok(Self { config: other, socket, acceptor, access })
-        };
-        config.other_listeners().into_iter().map(open).collect()
-    }
-
-    fn listen(
-        self,
-        clients: &Handle,
-        api: &Api,
-        places: usize,
-        cancel: &CancellationToken,
-        logger: &Logger,
-    ) -> Result<JoinHandle<()>, Fatal> {
-        let Self { config, socket, acceptor, access } = self;
-        let scheme = if config.is_secure { "https://" } else { "http://" };
-        let address = url_like(scheme, &config.host, config.port);
-        let listening = match config.purpose {
-            Purpose::Clients => {
-                listen(clients, acceptor, socket, api.with_access(access), places, cancel, logger)?
-            }
-            Purpose::Monitoring => {
-                let (service, places) = (api.monitoring(access), MONITORING_CONNECTIONS);
-                listen(clients, acceptor, socket, service, places, cancel, logger)?
-            }
-        };
-        slog::info!(
-            logger,
-            "listening for {} on {address}",
-            match config.purpose {
-                Purpose::Clients => "clients",
-                Purpose::Monitoring => "monitoring",
-            }
-        );
-        Ok(listening)
-    }
-}
-
-/// Serves a listener on the worker threads for clients.
-fn listen(
-    clients: &Handle,
-    acceptor: Acceptor,
-    socket: Sockets,
-    service: impl Service,
-    places: usize,
-    cancel: &CancellationToken,
-    logger: &Logger,
-) -> Result<JoinHandle<()>, Fatal> {
-    let _on_theirs = clients.enter();
-    let timeouts = listener::Timeouts::default();
-    let cancel = cancel.clone();
-    listener::serve_with(acceptor, socket, service, places, timeouts, cancel, logger.clone())
 }

@@ -2,6 +2,16 @@
 
 #[path = "tls/authority.rs"]
 mod authority;
+#[path = "etcd_command_line/deployments.rs"]
+mod deployments;
+#[path = "etcd_command_line/flags.rs"]
+mod flags;
+#[path = "etcd_command_line/listeners.rs"]
+mod listeners;
+#[path = "etcd_command_line/logs.rs"]
+mod logs;
+#[path = "etcd_command_line/member.rs"]
+mod member;
 mod process;
 
 use std::{
@@ -107,12 +117,13 @@ async fn flags_of_kubeadm_start_a_member() {
         wait_for(&monitoring, probe).await;
     }
     let secure = Endpoint::secure(1, client, authority.client(Some(&files)));
-    secure.put("health", "a key").await;
+    // The key `health`.
+    secure.expect(200, Method::POST, "/v3/kv/put", r#"{"key":"aGVhbHRo"}"#).await;
     let page = secure.request(Method::GET, "/health", "").await.expect("an answer");
     assert!(page.text().contains("\"health\":\"true\""), "a key hides the page: {page:?}");
     let anonymous = Endpoint::secure(1, client, authority.client(None));
     assert!(anonymous.request(Method::GET, "/health", "").await.is_err());
-    let log = fs::read_to_string(place.path("log")).expect("read the log");
+    let log = place.logged("log", member::READY).await;
     let line = log.lines().find(|line| line.contains("ready to serve client requests"));
     let line: serde_json::Value = serde_json::from_str(line.expect("the line")).expect("JSON");
     assert_eq!(line["level"], "info");
@@ -183,10 +194,9 @@ fn exit_codes_and_texts_are_those_of_etcd() {
     assert!(number.is_some_and(|number| number.starts_with("3.")), "{text}");
     for (flags, code, expected) in [
         (&["--bogus"][..], 2, "flag provided but not defined: -bogus"),
-        (&["version"], 1, "\"version\" is not a valid flag"),
+        (&["version"], 1, "is not a valid flag"),
         (&["--listen-client-urls=http://localhost:1"], 1, "--advertise-client-urls is required"),
         (&["--election-timeout=300"], 1, "should be at least as 5 times as"),
-        (&["--listen-client-urls=unix://a:1", "--advertise-client-urls=http://a:1"], 1, "unix"),
     ] {
         let refused = place.run(flags);
         let text = String::from_utf8_lossy(&refused.stderr).into_owned();

@@ -14,6 +14,7 @@ mod http;
 mod json;
 mod read_ahead;
 mod reads;
+mod restricted;
 mod turn;
 
 use std::{sync::Arc, time::Duration};
@@ -39,7 +40,7 @@ use crate::{
     node::Handle,
 };
 
-pub use crate::api::{auth::Authentication, http::Access};
+pub use crate::api::{auth::Authentication, http::Access, restricted::Restricted};
 
 /// Maximum number of requests in flight. Each costs a task and a buffered head, so this limit keeps
 /// a flood of them below about a gigabyte.

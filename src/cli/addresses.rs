@@ -2,7 +2,7 @@
 //! to, and of the listener for monitoring.
 
 use crate::{
-    config::{Addresses, normalize_host, parse_port_number},
+    config::{Addresses, Listener, normalize_host, parse_port_number},
     error::Fatal,
 };
 
@@ -27,6 +27,10 @@ pub struct AddressArgs {
     #[arg(long, env = "METASTORE_METRICS_HOST", hide_env = true, value_name = "HOST")]
     #[arg(help_heading = "Listeners")]
     pub metrics_host: Option<String>,
+
+    /// Listeners of etcd's command line, which replace all others.
+    #[arg(skip)]
+    pub listeners: Vec<Listener>,
 }
 
 impl AddressArgs {
@@ -55,6 +59,10 @@ impl AddressArgs {
                 Some((host, port))
             }
         };
-        Ok(Addresses { metrics, ..Addresses::parse(self.peer_host.as_deref())? })
+        Ok(Addresses {
+            metrics,
+            listeners: self.listeners,
+            ..Addresses::parse(self.peer_host.as_deref())?
+        })
     }
 }

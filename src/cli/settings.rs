@@ -22,7 +22,7 @@ use clap::{
     parser::ValueSource,
 };
 
-use super::{Cli, etcd::is_etcd};
+use super::{Cli, EtcdArgs, etcd::is_etcd};
 use crate::error::Fatal;
 
 /// Parsed command line and environment.
@@ -68,8 +68,20 @@ impl Settings {
         if arguments.first().is_some_and(|program| is_etcd(program)) {
             arguments.insert(1, "etcd".into());
         }
-        match Self::read(arguments, std::env::vars_os()) {
-            Ok(settings) => Ok(settings),
+        // etcd's flags follow Go's rules, so they bypass clap, and so do its variables.
+        let is_for_etcd = arguments.get(1).is_some_and(|command| command == "etcd");
+        let unread = if is_for_etcd { arguments.split_off(2) } else { Vec::new() };
+        let unread: Result<Vec<_>, _> = unread.into_iter().map(OsString::into_string).collect();
+        let unread = unread.map_err(|flag| {
+            Fatal::new(format!("{} is not UTF-8", flag.display()), "correct that argument")
+        })?;
+        match Self::read(arguments, std::env::vars_os().filter(|_| !is_for_etcd)) {
+            Ok(mut settings) => {
+                if let Some(super::Command::Etcd(EtcdArgs { flags })) = &mut settings.cli.command {
+                    flags.extend(unread);
+                }
+                Ok(settings)
+            }
             Err(Refusal::Syntax(error)) => error.exit(),
             Err(Refusal::Value(fatal)) => Err(fatal),
         }

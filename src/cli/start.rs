@@ -35,9 +35,17 @@ impl Settings {
 }
 
 /// Runs the node. All log lines are written when this function returns.
-pub(super) fn start(config: Config, warnings: &[String]) -> Result<(), Fatal> {
+fn start(config: Config, warnings: &[String]) -> Result<(), Fatal> {
     let (logger, _flushes_when_dropped) = logging::start(config.log_format, config.log_level);
-    for warning in warnings.iter().chain(&config.warnings()) {
+    for warning in warnings {
+        warn!(logger, "{}", warning);
+    }
+    start_logged(config, logger)
+}
+
+/// Runs the node with a log that has been started.
+pub(super) fn start_logged(config: Config, logger: Logger) -> Result<(), Fatal> {
+    for warning in config.warnings() {
         warn!(logger, "{}", warning);
     }
     raise_open_file_limit(&logger);

@@ -2,35 +2,13 @@
 //! find it.
 
 use super::{
-    Config,
+    ClientRules, Config, Listener, Purpose,
     urls::{self, ClusterEntry, http_url, is_unspecified, split_url},
 };
 use crate::error::Fatal;
 
 /// Default of `--cluster`.
 pub const DEFAULT_CLUSTER: &str = "http://127.0.0.1:12379";
-
-/// Requests that a listener serves.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Purpose {
-    /// Requests of clients.
-    Clients,
-    /// Metrics and probes only.
-    Monitoring,
-}
-
-/// Listener beside the one of `--host` and `--port`.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Listener {
-    /// Requests that it serves.
-    pub purpose: Purpose,
-    /// Whether it speaks TLS, with the certificate of the client port.
-    pub is_secure: bool,
-    /// Name or address on which to listen.
-    pub host: String,
-    /// Port on which to listen.
-    pub port: u16,
-}
 
 /// Addresses of the peer listener and of listeners beside the first one for clients.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -41,8 +19,10 @@ pub struct Addresses {
     pub peer_port: Option<u16>,
     /// Host and port of the listener for monitoring, if there is one.
     pub metrics: Option<(String, u16)>,
-    /// Further listeners, which only etcd's command line has.
-    pub more: Vec<Listener>,
+    /// Listeners of etcd's command line. If there are any, they replace all others.
+    pub listeners: Vec<Listener>,
+    /// Rules for the clients of `listeners`.
+    pub rules: ClientRules,
 }
 
 impl Addresses {
@@ -59,6 +39,11 @@ impl Addresses {
         Ok(Self { peer_host: Some(host), peer_port, ..Self::default() })
     }
 
+    /// Returns the listeners with this purpose that are given as URLs.
+    pub fn listeners_for(&self, purpose: Purpose) -> Vec<Listener> {
+        self.listeners.iter().filter(|listener| listener.purpose == purpose).cloned().collect()
+    }
+
     /// Returns the host and the port on which a member with this peer URL listens.
     pub fn listener(&self, peer_url: &str) -> (String, u16) {
         let (host, port) = split_url(peer_url);
@@ -68,17 +53,6 @@ impl Addresses {
 }
 
 impl Config {
-    /// Returns all listeners beside the one of `--host` and `--port`.
-    pub fn other_listeners(&self) -> Vec<Listener> {
-        let monitoring = self.addresses.metrics.clone().map(|(host, port)| Listener {
-            purpose: Purpose::Monitoring,
-            is_secure: false,
-            host,
-            port,
-        });
-        monitoring.into_iter().chain(self.addresses.more.clone()).collect()
-    }
-
     /// Returns this member's own peer URL for the first start. Returns an empty text if `--cluster`
     /// does not list this member; [`check_first_start`](Self::check_first_start) refuses that.
     pub fn peer_url(&self) -> &str {
@@ -112,7 +86,7 @@ impl Config {
         self.check_peer_certificate(own)?;
         let (host, port) = self.addresses.listener(own);
         let is_same_host = host == self.host || is_unspecified(&host) || is_unspecified(&self.host);
-        if port == self.port && is_same_host {
+        if port == self.port && is_same_host && self.addresses.listeners.is_empty() {
             return Err(Fatal::new(
                 format!("{} is both the peer URL and the client listener", http_url(&host, port)),
                 "choose another --port, or another port in --cluster",

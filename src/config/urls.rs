@@ -7,6 +7,9 @@ use std::{
 
 use crate::{error::Fatal, proto::Members};
 
+/// Maximum length of the path of a unix socket (`sun_path` in unix(7)).
+const MAX_SOCKET_PATH: usize = 107;
+
 /// Entry of `--cluster`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterEntry {
@@ -152,7 +155,7 @@ fn refuse_duplicates(entries: &[ClusterEntry]) -> Result<(), Fatal> {
 /// Returns the reason why the text is not such a URL, phrased to follow a colon.
 pub fn normalize_url(text: &str) -> Result<String, String> {
     let url = normalize(text)?;
-    let has_port = split_url(&url).1.is_some();
+    let has_port = split_url(&url).1.is_some() || socket_path(&url).is_some();
     let default_port = if is_https(&url) { 443 } else { 80 };
     Ok(if has_port { url } else { format!("{url}:{default_port}") })
 }
@@ -165,6 +168,9 @@ pub fn normalize_url(text: &str) -> Result<String, String> {
 /// connect to itself.
 pub fn normalize_peer_url(text: &str) -> Result<String, String> {
     let url = normalize(text)?;
+    if socket_path(&url).is_some() {
+        return Ok(url);
+    }
     let (host, port) = split_url(&url);
     if port.is_none() {
         return Err("it has no port".into());
@@ -183,6 +189,17 @@ fn normalize(text: &str) -> Result<String, String> {
     let stranger = "it does not begin with http:// or https://";
     let (scheme, rest) = text.split_once("://").ok_or(stranger)?;
     let scheme = scheme.to_ascii_lowercase();
+    if matches!(scheme.as_str(), "unix" | "unixs") {
+        // The URL must fit into lists, headers and printed commands.
+        let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/:._-+@".contains(&byte);
+        let path = rest.trim_end_matches('/');
+        if !(1..=MAX_SOCKET_PATH).contains(&path.len()) || !path.bytes().all(is_plain) {
+            return Err(format!(
+                "its path is not 1 to {MAX_SOCKET_PATH} letters, digits or /:._-+@"
+            ));
+        }
+        return Ok(format!("{scheme}://{path}"));
+    }
     if !matches!(scheme.as_str(), "http" | "https") {
         return Err(stranger.into());
     }
@@ -222,7 +239,13 @@ pub fn split_url(url: &str) -> (&str, Option<u16>) {
 
 /// Returns whether a normalized URL is for TLS.
 pub fn is_https(url: &str) -> bool {
-    url.starts_with("https://")
+    url.starts_with("https://") || url.starts_with("unixs://")
+}
+
+/// Returns the file of a normalized URL for a unix socket. As in etcd, `unix://name:1` is the file
+/// `name:1` in the working directory.
+pub fn socket_path(url: &str) -> Option<&str> {
+    url.strip_prefix("unix://").or_else(|| url.strip_prefix("unixs://"))
 }
 
 /// Returns whether a host is unspecified (`0.0.0.0` or `::`) and means all addresses of a machine.

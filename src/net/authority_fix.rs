@@ -17,11 +17,11 @@ use tokio::io::{AsyncRead, ReadBuf};
 use tokio_util::io::poll_read_buf;
 
 /// Connection preface of an HTTP/2 client (RFC 9113, section 3.4).
-const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// Size of a frame header in bytes: three for the length, then type, flags and stream (RFC 9113,
 /// section 4.1).
-const FRAME_HEAD_BYTES: usize = 9;
+pub(super) const FRAME_HEAD_BYTES: usize = 9;
 
 /// Maximum size of a payload, unless the server has allowed more.
 const MAX_PAYLOAD_BYTES: usize = 16 << 10;
@@ -31,7 +31,7 @@ const READ_BYTES: usize = 1 << 10;
 
 /// Type of a HEADERS frame, and the flags for fields before the headers: the length of the padding,
 /// and a priority of five bytes.
-const HEADERS: u8 = 1;
+pub(super) const HEADERS: u8 = 1;
 const PADDED: u8 = 0x8;
 const PRIORITY: u8 = 0x20;
 

@@ -3,10 +3,7 @@
 //! Both listeners, for peers and for clients, are opened by [`bind`] and run by [`serve_with`]. So
 //! the rules for every connection (limits, timeouts and TLS) are in one place.
 
-use std::{
-    collections::BTreeSet, future::poll_fn, io, net::SocketAddr, pin::pin, sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeSet, future::poll_fn, io, pin::pin, sync::Arc, time::Duration};
 
 use futures_util::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use hyper_util::{
@@ -15,18 +12,20 @@ use hyper_util::{
 };
 use slog::{Logger, debug, warn};
 use socket2::{SockRef, TcpKeepalive};
-use tokio::{io::join, net::TcpStream, sync::watch, task::JoinHandle, time};
+use tokio::{io::join, sync::watch, task::JoinHandle, time};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
     authority_fix::Received,
-    bind::AsyncSockets,
+    bind::{AsyncSockets, Connected},
     connection::{Answers, Connection},
     head_timeout::Noted,
     identity::Origin,
+    ping_limit::PingLimited,
     read_quota::QuotaLimited,
     requests::{Arrivals, Requests},
     slots::{Slot, Slots},
+    stream::Stream,
     throttle::{LOG_INTERVAL, Throttle},
     tls::{Accepted, Acceptor},
     upgrade::Successor,
@@ -35,7 +34,7 @@ use super::{
 use crate::{config::Side, error::Fatal};
 
 pub use super::{
-    bind::{Sockets, Unbound, bind, bind_when_named, try_bind},
+    bind::{Sockets, Unbound, bind, bind_peers, bind_when_named, try_bind},
     connection::{Held, RequestCount, Service},
 };
 
@@ -125,6 +124,23 @@ impl ConnectionLimits {
     }
 }
 
+/// Limits on the load of one listener.
+#[derive(Debug, Clone, Copy)]
+pub struct Capacity {
+    /// Maximum number of connections.
+    pub connections: usize,
+    /// Maximum number of HTTP/2 streams of a connection, if it is below the usual one.
+    pub streams: Option<u32>,
+    /// Minimum interval between the HTTP/2 pings of a client.
+    pub min_ping: Option<Duration>,
+}
+
+impl From<usize> for Capacity {
+    fn from(connections: usize) -> Self {
+        Self { connections, streams: None, min_ping: None }
+    }
+}
+
 /// Timeouts of a connection. A connection without a request may last forever.
 #[derive(Debug, Clone, Copy)]
 pub struct Timeouts {
@@ -173,7 +189,7 @@ pub fn serve(
     serve_with(acceptor, listener, service, places, timeouts, shutdown, logger)
 }
 
-/// Serves HTTP/1 and HTTP/2 on at most `places` connections until `shutdown`. Without TLS, HTTP/2
+/// Serves HTTP/1 and HTTP/2 within `capacity` until `shutdown`. Without TLS, HTTP/2
 /// needs prior knowledge. After `shutdown` it accepts no more connections, lets each
 /// connection finish its requests in progress, and closes the rest after [`Timeouts::drain`]. The
 /// task ends when all connections have ended. Must be called within a tokio runtime.
@@ -184,7 +200,7 @@ pub fn serve_with(
     acceptor: Acceptor,
     listener: impl Into<Sockets>,
     service: impl Service,
-    places: usize,
+    capacity: impl Into<Capacity>,
     timeouts: Timeouts,
     shutdown: CancellationToken,
     logger: Logger,
@@ -195,10 +211,12 @@ pub fn serve_with(
             "raise the limit on open files, then start the node again",
         )
     })?;
+    let capacity = capacity.into();
     let server = Server {
         acceptor,
         service,
-        slots: Slots::new(places),
+        slots: Slots::new(capacity.connections),
+        capacity,
         timeouts,
         shutdown,
         kill: CancellationToken::new(),
@@ -208,7 +226,7 @@ pub fn serve_with(
     Ok(tokio::spawn(server.run(listener)))
 }
 
-fn builder(timeouts: &Timeouts, arrivals: Arrivals) -> Builder<Arrivals> {
+fn builder(timeouts: &Timeouts, streams: Option<u32>, arrivals: Arrivals) -> Builder<Arrivals> {
     let mut builder = Builder::new(arrivals);
     builder
         .http1()
@@ -220,7 +238,7 @@ fn builder(timeouts: &Timeouts, arrivals: Arrivals) -> Builder<Arrivals> {
         .timer(TokioTimer::new())
         .keep_alive_interval(timeouts.ping)
         .keep_alive_timeout(timeouts.pong)
-        .max_concurrent_streams(MAX_HTTP2_STREAMS)
+        .max_concurrent_streams(streams.unwrap_or(u32::MAX).min(MAX_HTTP2_STREAMS))
         .max_pending_accept_reset_streams(MAX_HTTP2_STREAMS as usize)
         .max_local_error_reset_streams(MAX_HTTP2_STREAMS as usize)
         .initial_stream_window_size(HTTP2_STREAM_WINDOW)
@@ -233,6 +251,7 @@ struct Server<S> {
     acceptor: Acceptor,
     service: S,
     slots: Slots,
+    capacity: Capacity,
     timeouts: Timeouts,
     shutdown: CancellationToken,
     /// Closes connections that did not finish in time.
@@ -271,25 +290,25 @@ impl<S: Service> Server<S> {
         }
     }
 
-    fn connection(&self, from: Connected, slot: Slot) -> impl Future<Output = ()> + use<S> {
+    fn connection(&self, client: Connected, slot: Slot) -> impl Future<Output = ()> + use<S> {
         let mut requests = Requests::default();
-        let builder = builder(&self.timeouts, requests.arrivals());
-        let service = self.service.clone();
+        let builder = builder(&self.timeouts, self.capacity.streams, requests.arrivals());
+        let (service, min_ping) = (self.service.clone(), self.capacity.min_ping);
         let (shutdown, kill) = (self.shutdown.clone(), self.kill.clone());
         let (header, logger) = (self.timeouts.header, self.logger.clone());
         let (time_limit, arrivals) = (self.timeouts.answer, requests.arrivals());
         let connection = Connection::new(slot, time_limit, shutdown.clone(), arrivals);
         let (busy, acceptor) = (Arc::clone(&connection), self.acceptor.clone());
         giving_way(move || busy.is_shared(), async move {
-            let ((socket, from), closing) = (from, &shutdown);
-            let accepted = accept(&acceptor, socket, from, &connection, closing, &logger).await;
+            let from = client.from;
+            let accepted = accept(&acceptor, client, &connection, &shutdown, &logger).await;
             let Some(Accepted { socket, identity, plain }) = accepted else { return };
             let successor = Successor::default();
             let (kept, next) = (Arc::clone(&connection), successor.clone());
             let service = Answers::new(kept, service, next, Origin(from), identity);
             let (socket, outgoing) = gathering(Noted::new(socket, Arc::clone(&connection)));
             let incoming = Received::new(QuotaLimited::new(socket.clone(), requests.read_quota()));
-            let socket = TokioIo::new(join(incoming, socket));
+            let socket = TokioIo::new(PingLimited::new(join(incoming, socket), min_ping));
             let mut served = pin!(builder.serve_connection_with_upgrades(socket, service));
             let mut events = events(&connection, header, &shutdown, &kill);
             events.extend(plain.into_iter().flat_map(until_only_tls));
@@ -337,24 +356,20 @@ impl<S: Service> Server<S> {
     }
 }
 
-/// Accepted socket, and the address of the client.
-type Connected = (TcpStream, SocketAddr);
-
 /// Does the TLS handshake, if the listener has TLS. Returns `None` if the connection must end.
 async fn accept(
     acceptor: &Acceptor,
-    socket: TcpStream,
-    from: SocketAddr,
+    client: Connected,
     connection: &Connection,
     shutdown: &CancellationToken,
     logger: &Logger,
 ) -> Option<Accepted> {
-    if let Err(error) = prepare(&socket) {
+    if let Err(error) = prepare(&client.stream) {
         debug!(logger, "connection without its options"; "error" => %error);
     }
     tokio::select! {
         biased;
-        accepted = acceptor.accept(socket, from) => accepted,
+        accepted = acceptor.accept(client) => accepted,
         () = shutdown.cancelled() => None,
         () = connection.pushed_out() => None,
     }
@@ -394,7 +409,8 @@ fn until_only_tls<'a>(plain: watch::Receiver<bool>) -> [BoxFuture<'a, Event>; 2]
 }
 
 /// Sets the socket options of a connection.
-fn prepare(socket: &TcpStream) -> io::Result<()> {
+fn prepare(stream: &Stream) -> io::Result<()> {
+    let Stream::Tcp(socket) = stream else { return Ok(()) };
     socket.set_nodelay(true)?;
     let probes = TcpKeepalive::new().with_time(TCP_KEEP_ALIVE).with_interval(TCP_KEEP_ALIVE);
     SockRef::from(socket).set_tcp_keepalive(&probes)

@@ -5,6 +5,9 @@
 //! |---|---|
 //! | `listener` | accepts connections and serves HTTP/1 and HTTP/2 on them |
 //! | `bind` | opens the listening sockets |
+//! | `stream` | a connection of a TCP socket or a unix socket |
+//! | `dialer` | connects to peers over both kinds of socket |
+//! | `ping_limit` | ends the connections of clients that ping too often |
 //! | `slots` | limits the number of connections; idle ones make room for new ones |
 //! | `connection` | state of one connection: its requests, and timeouts of its answers |
 //! | `requests` | runs all requests of a connection in one task |
@@ -24,14 +27,17 @@ pub mod authority_fix;
 pub mod bind;
 pub mod body_guard;
 pub mod connection;
+pub mod dialer;
 pub mod drain_body;
 pub mod explain_refusals;
 pub mod head_timeout;
 pub mod identity;
 pub mod listener;
+pub mod ping_limit;
 pub mod read_quota;
 pub mod requests;
 pub mod slots;
+pub mod stream;
 pub mod throttle;
 pub mod tls;
 pub mod upgrade;

@@ -11,7 +11,8 @@ use slog::{Logger, info, warn};
 /// Reports that clients can connect.
 pub(super) fn ready(logger: &Logger) {
     if tell(logger, &[NotifyState::Ready]) {
-        info!(logger, "notified the service manager that the client port is listening");
+        // In etcd's words, because its users search the log for them.
+        info!(logger, "successfully notified init daemon");
     }
 }
 

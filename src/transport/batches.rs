@@ -10,7 +10,7 @@ use std::{collections::VecDeque, sync::Arc, time::Duration};
 use axum::body::Body;
 use parking_lot::Mutex;
 use prost::Message as _;
-use reqwest::{Client, Response, StatusCode};
+use reqwest::{Response, StatusCode};
 use tokio::{sync::oneshot, task::yield_now, time};
 
 use super::{
@@ -20,7 +20,10 @@ use super::{
     frame::FrameReader,
     headers,
 };
-use crate::proto::{ForwardAnswer, ForwardBatch, ForwardRequest, ForwardResponse, Identity};
+use crate::{
+    net::dialer::Dialer,
+    proto::{ForwardAnswer, ForwardBatch, ForwardRequest, ForwardResponse, Identity},
+};
 
 /// Path of the call for batches.
 pub(super) const PATH: &str = "/raft/forwards";
@@ -55,7 +58,7 @@ pub(super) struct Leader {
 /// Forwards commands in batches. Clones share the same queue.
 #[derive(Debug, Clone)]
 pub(super) struct Batches {
-    http: Client,
+    http: Dialer,
     // Needs a lock, because every connection has a task. Held to queue a command or to take a
     // batch.
     queue: Arc<Mutex<Queue>>,
@@ -132,7 +135,7 @@ impl Queue {
 }
 
 impl Batches {
-    pub(super) fn new(http: Client) -> Self {
+    pub(super) fn new(http: Dialer) -> Self {
         Self { http, queue: Arc::default() }
     }
 
@@ -365,7 +368,7 @@ mod tests {
 
     #[test]
     fn a_call_slot_is_released_however_the_call_ends() {
-        let batches = Batches::new(Client::new());
+        let batches = Batches::new(Dialer::new(reqwest::Client::builder).expect("a client"));
         let mut waiting = Vec::new();
         let mut enter = || waiting.push(enter(&mut batches.queue.lock(), leader(1), 1));
         let mut turns = Vec::new();

@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{
     error::Fatal,
-    net::tls,
+    net::{dialer::Dialer, tls},
     proto::{
         ForwardRequest, ForwardResponse, FoundingHello, FoundingRecord, Identity, JoinRequest,
         JoinResponse, Members, forward_request::Request,
@@ -58,7 +58,7 @@ const MAX_REFUSAL_BYTES: usize = 512;
 /// Client for calls to peers. Clones share their connections.
 #[derive(Debug, Clone)]
 pub struct PeerClient {
-    http: Client,
+    http: Dialer,
     batches: Batches,
     // Needs a lock, because every connection has a task. Held for one lookup.
     /// Members whose last answer said that they support batches.
@@ -138,23 +138,24 @@ impl PeerClient {
     /// # Errors
     /// Fails if the HTTP client cannot be set up.
     pub fn with_tls(connect_timeout: Duration, tls: rustls::ClientConfig) -> Result<Self, Fatal> {
-        let http = Client::builder()
-            .tls_backend_preconfigured(tls)
-            .no_proxy()
-            .redirect(redirect::Policy::none())
-            .retry(retry::never())
-            .http1_only()
-            .tcp_nodelay(true)
-            .connect_timeout(connect_timeout)
-            .default_headers(headers::said_always())
-            .pool_idle_timeout(POOL_IDLE_TIMEOUT)
-            .build()
-            .map_err(|error| {
-                Fatal::new(
-                    format!("cannot set up the HTTP client: {}", causes(&error)),
-                    "check the limit on open files",
-                )
-            })?;
+        let builder = move || {
+            Client::builder()
+                .tls_backend_preconfigured(tls.clone())
+                .no_proxy()
+                .redirect(redirect::Policy::none())
+                .retry(retry::never())
+                .http1_only()
+                .tcp_nodelay(true)
+                .connect_timeout(connect_timeout)
+                .default_headers(headers::said_always())
+                .pool_idle_timeout(POOL_IDLE_TIMEOUT)
+        };
+        let http = Dialer::new(builder).map_err(|error| {
+            Fatal::new(
+                format!("cannot set up the HTTP client: {}", causes(&error)),
+                "check the limit on open files",
+            )
+        })?;
         let forwards = Arc::new(Semaphore::new(MAX_FORWARDS));
         let lease_forwards = Arc::new(Semaphore::new(MAX_LEASE_FORWARDS));
         let batches = Batches::new(http.clone());

@@ -99,7 +99,9 @@ impl Caller {
             .get(URL)
             .and_then(|value| value.to_str().ok())
             .filter(|url| url.len() <= MAX_URL_BYTES)
-            .filter(|url| url.starts_with("http://") || url.starts_with("https://"))
+            .filter(|url| {
+                matches!(url.split_once("://"), Some(("http" | "https" | "unix" | "unixs", _)))
+            })
             .map(str::to_owned);
         Ok(Self {
             cluster_id: number(headers, CLUSTER)?,

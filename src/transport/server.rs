@@ -320,7 +320,11 @@ impl Server {
             return forbidden(why);
         }
         if caller.to != own.member_id {
-            let why = format!("this is member {}, not {}", own.member_id, caller.to);
+            // Begins with etcd's words, because start scripts wait for them.
+            let why = format!(
+                "ignored streaming request; ID mismatch: this is member {}, not {}",
+                own.member_id, caller.to
+            );
             return forbidden(why);
         }
         let from = caller.from;

@@ -105,7 +105,9 @@ impl Lane {
             };
             match self.connect(&url).await {
                 Ok((frames, response)) => {
-                    info!(self.context.logger, "stream open";
+                    // In etcd's words, because start scripts wait for them.
+                    info!(self.context.logger,
+                        "established TCP streaming connection with remote peer";
                         "peer" => self.peer, "url" => &url, "stream" => self.kind.path());
                     self.said = None;
                     pause = MIN_PAUSE;
@@ -257,7 +259,13 @@ impl Lane {
             CallError::Refused { cluster_id: Some(other), .. }
                 if *other != self.context.directory.identity().cluster_id =>
             {
-                self.complain(url, &format!("it belongs to another cluster, {other}"));
+                let why = format!("it belongs to another cluster, {other}");
+                if self.said.as_ref().is_none_or(|(said, _)| *said != why) {
+                    // Start scripts for etcd wait for this field.
+                    warn!(self.context.logger, "request sent was ignored by remote peer";
+                        "peer" => self.peer, "error" => "cluster ID mismatch");
+                }
+                self.complain(url, &why);
             }
             other => self.complain(url, &other.to_string()),
         }

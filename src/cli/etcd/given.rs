@@ -1,11 +1,22 @@
-//! Reads etcd's flags from the command line and from `ETCD_…` variables, with the rules of etcd.
+//! Reads etcd's settings: the configuration file alone, or else flags and `ETCD_…` variables.
 
-use std::collections::BTreeMap;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
-use super::flags::{Effect, FLAGS, Flag, Meaning, ValueKind, meaning};
+use super::{
+    file,
+    flags::{
+        DEPRECATED, Effect, FEATURE_GATES, FLAGS, Flag, GONE, Meaning, NO_DISCOVERY, ValueKind,
+        find, meaning,
+    },
+    values::{normalize, parse_duration, parse_gates},
+};
+use crate::error::Fatal;
 
 /// Exit codes of etcd: for a flag that cannot be parsed, and for settings that do not fit.
-const SYNTAX: i32 = 2;
+pub(super) const SYNTAX: i32 = 2;
 const SETTINGS: i32 = 1;
 
 /// Variables that etcd's own images set, and that mean nothing to the program.
@@ -27,11 +38,13 @@ fn settings(text: String) -> Wrong {
 }
 
 /// Values of the flags that were given.
-#[derive(Debug, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Given {
     values: BTreeMap<&'static str, String>,
     /// Warnings for the log, one line each.
     pub warnings: Vec<String>,
+    /// Whether `GODEBUG` asks for the headers of HTTP/2 requests.
+    pub debugs_http2: bool,
 }
 
 impl Given {
@@ -41,8 +54,20 @@ impl Given {
         environment: impl IntoIterator<Item = (String, String)>,
     ) -> Result<Self, Wrong> {
         let mut given = Self::default();
-        given.read_line(line)?;
-        given.read_environment(environment)?;
+        let typed = given.read_line(line)?;
+        if ["version", "help", "h"].iter().any(|command| given.is_on(command)) {
+            return Ok(given);
+        }
+        let environment: BTreeMap<_, _> = environment.into_iter().collect();
+        let variable = |name: &str| environment.get(name).map_or("", |value| value.trim());
+        let paths = [given.value("config-file"), variable("ETCD_CONFIG_FILE")];
+        let path = paths.into_iter().find(|path| !path.is_empty()).map(str::to_owned);
+        match path {
+            Some(path) => given = Self::read_file(path)?,
+            None => given.read_environment(&environment, &typed)?,
+        }
+        given.debugs_http2 = variable("GODEBUG").split(',').any(|it| it == "http2debug=2");
+        given.check_gates()?;
         given.check_effects()?;
         Ok(given)
     }
@@ -54,9 +79,7 @@ impl Given {
 
     /// Returns the value of a flag, or its default.
     pub(super) fn value(&self, name: &str) -> &str {
-        let default =
-            || FLAGS.iter().find(|flag| flag.name == name).map_or("", |flag| flag.default);
-        self.get(name).unwrap_or_else(default)
+        self.get(name).unwrap_or_else(|| find(name).map_or("", |flag| flag.default))
     }
 
     /// Returns whether a switch is on.
@@ -64,14 +87,63 @@ impl Given {
         self.value(name) == "true"
     }
 
+    /// Returns the value of a flag that is a duration.
+    pub(super) fn duration(&self, name: &str) -> Duration {
+        parse_duration(self.value(name)).unwrap_or_default()
+    }
+
+    /// Stores a normalized value.
+    pub(super) fn set(&mut self, flag: &Flag, value: String) {
+        match flag.kind {
+            ValueKind::Gates => self.add_gates(&value),
+            // An empty list must not leave a member without a listener.
+            ValueKind::Urls if value.is_empty() => drop(self.values.remove(flag.name)),
+            _ => drop(self.values.insert(flag.name, value)),
+        }
+    }
+
+    /// Adds feature gates. Unlike other flags, several lists add up.
+    fn add_gates(&mut self, more: &str) {
+        let gates = self.values.entry("feature-gates").or_default();
+        if !gates.is_empty() {
+            gates.push(',');
+        }
+        gates.push_str(more);
+    }
+
+    /// Parses and stores the value of a flag that was written as `name`.
+    fn take(&mut self, name: &str, meaning: Meaning, value: &str) -> Result<(), String> {
+        let value = normalize(meaning.kind(), value);
+        match meaning {
+            Meaning::Flag(flag) | Meaning::Gone(flag) => self.set(flag, value?),
+            Meaning::Renamed(flag) => {
+                self.warnings.push(format!("--{name} is now called --{}", flag.name));
+                self.set(flag, value?);
+            }
+            Meaning::Gate(gate) => {
+                self.warnings.push(format!("--{name} is now {gate} in --feature-gates"));
+                self.add_gates(&format!("{gate}={}", value?));
+            }
+            Meaning::Nothing => {}
+        }
+        Ok(())
+    }
+
     /// Reads the command line as Go's `flag` package does: one or two dashes, a value after `=` or
-    /// in the next argument, and the last one of several.
-    fn read_line(&mut self, line: &[String]) -> Result<(), Wrong> {
-        let mut rest = line.iter();
+    /// in the next argument, and the last one of several. Returns the names of the flags.
+    fn read_line<'a>(&mut self, line: &'a [String]) -> Result<BTreeSet<&'a str>, Wrong> {
+        if let Some(command @ ("gateway" | "grpc-proxy")) = line.first().map(String::as_str) {
+            return Err(settings(format!(
+                "`etcd {command}` is not supported; give clients the URLs of all members, or run \
+                 this command of etcd itself in front of them"
+            )));
+        }
+        let mut typed = BTreeSet::new();
+        let mut rest = line.iter().map(|argument| argument.trim());
         while let Some(argument) = rest.next() {
             let stray = |word: &str| settings(format!("{word:?} is not a valid flag"));
             if argument == "--" {
-                return rest.next().map_or(Ok(()), |word| Err(stray(word)));
+                return rest.next().map_or(Ok(typed), |word| Err(stray(word)));
             }
             let named = argument.strip_prefix("--").or_else(|| argument.strip_prefix('-'));
             let Some(named) = named.filter(|named| !named.is_empty()) else {
@@ -84,74 +156,101 @@ impl Given {
             let Some(meaning) = meaning(name) else {
                 return Err(syntax(format!("flag provided but not defined: -{name}")));
             };
-            let flag = match meaning {
-                Meaning::Flag(flag) => flag,
-                Meaning::Renamed(flag) => {
-                    self.warnings.push(format!("--{name} is now called --{}", flag.name));
-                    flag
-                }
-                Meaning::Nothing => continue,
+            let implied = (meaning.kind() == ValueKind::Switch).then_some("true");
+            let Some(value) = value.or(implied).or_else(|| rest.next()) else {
+                return Err(syntax(format!("flag needs an argument: -{name}")));
             };
-            let value = match value {
-                Some(value) => value,
-                None if flag.kind == ValueKind::Switch => "true",
-                None => match rest.next() {
-                    Some(value) => value,
-                    None => return Err(syntax(format!("flag needs an argument: -{name}"))),
-                },
+            self.take(name, meaning, value).map_err(|why| {
+                syntax(format!("invalid value {value:?} for flag -{name}: {why}"))
+            })?;
+            typed.insert(present_name(name));
+        }
+        Ok(typed)
+    }
+
+    /// Adds the variables. As in etcd, a setting that is also among the `typed` flags is an error.
+    fn read_environment(
+        &mut self,
+        environment: &BTreeMap<String, String>,
+        typed: &BTreeSet<&str>,
+    ) -> Result<(), Wrong> {
+        for (variable, value) in environment {
+            let Some(rest) = variable.strip_prefix("ETCD_") else { continue };
+            if value.trim().is_empty() || SILENT.contains(&variable.as_str()) {
+                continue;
+            }
+            let name = rest.to_ascii_lowercase().replace('_', "-");
+            let is_help = name == "help" || name == "h";
+            let known = meaning(&name).filter(|it| !is_help && !matches!(it, Meaning::Gone(_)));
+            let Some(meaning) = known else {
+                // Without the value, which may be a password.
+                self.warnings.push(format!("unrecognized environment variable {variable}"));
+                continue;
             };
-            self.values.insert(flag.name, parse(flag, name, value)?);
+            if typed.contains(present_name(&name)) {
+                return Err(settings(format!(
+                    "conflicting environment variable is shadowed by corresponding command-line \
+                     flag (either unset environment variable or disable flag): {variable}"
+                )));
+            }
+            self.take(&name, meaning, value).map_err(|why| {
+                settings(format!("invalid value {value:?} for {variable}: {why}"))
+            })?;
         }
         Ok(())
     }
 
-    /// Adds the variables. As in etcd, a setting that is also on the command line is an error.
-    fn read_environment(
-        &mut self,
-        environment: impl IntoIterator<Item = (String, String)>,
-    ) -> Result<(), Wrong> {
-        for (variable, value) in environment {
-            let Some(rest) = variable.strip_prefix("ETCD_") else { continue };
-            // Environment files leave line ends and spaces around a value.
-            let value = value.trim();
-            if value.is_empty() || SILENT.contains(&variable.as_str()) {
-                continue;
+    fn read_file(path: String) -> Result<Self, Wrong> {
+        let mut given = file::read(&path)
+            .map_err(|why| settings(format!("cannot use the configuration file {path}: {why}")))?;
+        given.values.insert("config-file", path);
+        Ok(given)
+    }
+
+    /// Refuses gates that contradict each other, and warns of those that were changed.
+    fn check_gates(&mut self) -> Result<(), Wrong> {
+        let gates = parse_gates(self.value("feature-gates")).map_err(settings)?;
+        let is_on = |alpha: &str| gates.get(alpha).or(gates.get("AllAlpha")) == Some(&true);
+        if is_on("LeaseCheckpointPersist") && !is_on("LeaseCheckpoint") {
+            let text = "enabling feature gate LeaseCheckpointPersist requires enabling feature \
+                        gate LeaseCheckpoint";
+            return Err(settings(text.to_owned()));
+        }
+        for (gate, default, _) in FEATURE_GATES {
+            if gates.get(gate) == Some(&!default) {
+                self.warnings.push(format!("the feature gate {gate} has no effect in metastore"));
             }
-            let name = rest.to_ascii_lowercase().replace('_', "-");
-            let flag = match meaning(&name) {
-                Some(Meaning::Flag(flag) | Meaning::Renamed(flag)) => flag,
-                Some(Meaning::Nothing) => continue,
-                None => {
-                    self.warnings.push(format!("unrecognized environment variable {variable}"));
-                    continue;
-                }
-            };
-            if self.values.contains_key(flag.name) {
-                return Err(settings(format!(
-                    "conflicting environment variable {variable:?} is shadowed by corresponding \
-                     command-line flag (either unset environment variable or disable flag)"
-                )));
-            }
-            let parsed = parse(flag, &name, value).map_err(|wrong| settings(wrong.text))?;
-            self.values.insert(flag.name, parsed);
         }
         Ok(())
+    }
+
+    /// Returns whether a flag has another value than its default.
+    fn is_changed(&self, flag: &Flag) -> bool {
+        let default = || normalize(flag.kind, flag.default).unwrap_or_default();
+        self.get(flag.name).is_some_and(|value| value != default())
     }
 
     /// Warns of flags without an effect, and refuses those whose effect would be missed.
     fn check_effects(&mut self) -> Result<(), Wrong> {
-        for flag in FLAGS {
-            let Some(value) = self.values.get(flag.name).filter(|value| *value != flag.default)
-            else {
-                continue;
-            };
+        for (name, rest) in DEPRECATED {
+            if self.values.remove(name).is_some() {
+                self.warnings
+                    .push(format!("--{name} is deprecated {rest} It has no effect in metastore"));
+            }
+        }
+        let ways = ["initial-cluster", "discovery-endpoints", "discovery-srv"];
+        if ways.iter().filter(|way| !self.value(way).is_empty()).count() > 1 {
+            let text = "multiple discovery or bootstrap flags are set. Choose one of \
+                        \"initial-cluster\", \"discovery-endpoints\" or \"discovery-srv\"";
+            return Err(settings(text.to_owned()));
+        }
+        for flag in FLAGS.iter().chain(GONE) {
             match flag.effect {
-                Effect::Used => {}
-                Effect::Ignored => {
-                    self.warnings.push(format!("--{} has no effect in metastore", flag.name));
-                }
+                _ if !self.is_changed(flag) => {}
+                Effect::Used | Effect::Refused(NO_DISCOVERY) => {}
+                Effect::Ignored => self.warnings.push(no_effect(flag.name)),
                 Effect::Refused(remedy) => {
-                    let value = value.escape_debug();
+                    let value = self.value(flag.name).escape_debug();
                     let text = format!("--{}={value} is not supported; {remedy}", flag.name);
                     return Err(settings(text));
                 }
@@ -159,39 +258,44 @@ impl Given {
         }
         Ok(())
     }
-}
 
-/// Returns a value in one spelling. `name` is the flag as it was written.
-fn parse(flag: &Flag, name: &str, value: &str) -> Result<String, Wrong> {
-    let wrong = |why: &str| {
-        let value = value.escape_debug();
-        syntax(format!("invalid value \"{value}\" for flag -{name}: {why}"))
-    };
-    match flag.kind {
-        ValueKind::Text => Ok(value.to_owned()),
-        ValueKind::Switch => match value {
-            "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok("true".to_owned()),
-            "0" | "f" | "F" | "false" | "FALSE" | "False" => Ok("false".to_owned()),
-            _ => Err(wrong("parse error")),
-        },
-        ValueKind::Number => match value.parse::<i64>() {
-            Ok(number) => Ok(number.to_string()),
-            Err(_) => Err(wrong("parse error")),
-        },
-        ValueKind::Duration => {
-            let has_unit = value.ends_with(|last: char| last.is_ascii_alphabetic());
-            let is_zero = value.trim_start_matches('0').is_empty() && !value.is_empty();
-            match has_unit || is_zero {
-                true => Ok(value.to_owned()),
-                false => Err(wrong("parse error")),
+    /// Refuses the flags for discovery. Only a first start needs this: later ones ignore them.
+    pub(super) fn refuse_discovery(&self) -> Result<(), Fatal> {
+        let mut flags = FLAGS.iter().filter(|flag| flag.effect == Effect::Refused(NO_DISCOVERY));
+        match flags.find(|flag| self.is_changed(flag)) {
+            Some(flag) => {
+                Err(Fatal::new(format!("--{} is not supported", flag.name), NO_DISCOVERY))
             }
+            None => Ok(()),
         }
     }
 }
 
+/// Returns the name that a flag has today.
+fn present_name(name: &str) -> &str {
+    match meaning(name) {
+        Some(Meaning::Renamed(flag)) => flag.name,
+        _ => name,
+    }
+}
+
+/// Returns the warning about a flag without an effect.
+fn no_effect(name: &str) -> String {
+    let detail = match name {
+        "unsafe-no-fsync" => ", which syncs every write all the same",
+        "pre-vote" => ", which always holds a pre-vote",
+        "wal-dir" => ", which keeps its log in --data-dir",
+        "bootstrap-defrag-threshold-megabytes" => {
+            ", which frees space while it runs. Skipping defragmentation"
+        }
+        _ => "",
+    };
+    format!("--{name} has no effect in metastore{detail}")
+}
+
 #[cfg(test)]
 mod tests {
-    use proptest::prelude::*;
+    use proptest::{prelude::*, test_runner::RngSeed};
 
     use super::*;
 
@@ -218,7 +322,7 @@ mod tests {
             (&["--auto-tls=maybe"], 2, "invalid value \"maybe\" for flag -auto-tls: parse error"),
             (&["--election-timeout=1s"], 2, "for flag -election-timeout: parse error"),
             (&["--corrupt-check-time=5"], 2, "for flag -corrupt-check-time: parse error"),
-            (&["--discovery-srv=x.org"], 1, "name all members in --initial-cluster"),
+            (&["--debug"], 1, "write --log-level=debug"),
         ] {
             let wrong = read(line, &[]).expect_err("a wrong flag");
             assert_eq!(wrong.code, code, "{line:?}: {}", wrong.text);
@@ -235,7 +339,6 @@ mod tests {
                 ("ETCD_ON_K8S", "yes"),
                 ("ETCD_CERT_FILE", ""),
                 ("ETCD_VERSION", "3.6.4"),
-                ("ETCD_EXPERIMENTAL_INITIAL_CORRUPT_CHECK", "true"),
                 ("PATH", "/bin"),
             ],
         );
@@ -249,12 +352,23 @@ mod tests {
 
     #[test]
     fn flags_without_an_effect_cause_a_warning_unless_they_have_the_default() {
-        let given = read(&["--max-wals=5", "--metrics=extensive"], &[]).expect("valid flags");
-        assert_eq!(given.warnings, ["--metrics has no effect in metastore"]);
+        let given = read(&["--max-wals=5", "--raft-read-timeout=5000ms", "--enable-pprof"], &[])
+            .expect("valid flags");
+        assert_eq!(given.warnings, ["--enable-pprof has no effect in metastore"]);
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(256))]
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..Default::default() })]
+
+        #[test]
+        fn all_spellings_of_a_setting_agree(value in "[!-~é]{1,12}", dashes in "--?") {
+            let flag = format!("{dashes}data-dir");
+            let apart = read(&[flag.as_str(), value.as_str()], &[]).expect("valid flags");
+            prop_assert_eq!(apart.value("data-dir"), value.as_str());
+            let joined = format!("{flag}={value}\r");
+            prop_assert_eq!(read(&[joined.as_str()], &[]), Ok(apart.clone()));
+            prop_assert_eq!(read(&[], &[("ETCD_DATA_DIR", value.as_str())]), Ok(apart));
+        }
 
         #[test]
         fn no_command_line_causes_a_panic(line in proptest::collection::vec("-{0,3}[a-z=\\-é]{0,12}", 0..6)) {

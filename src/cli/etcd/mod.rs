@@ -1,9 +1,13 @@
 //! Runs a member with etcd's command line: as `metastore etcd …`, or as a program named `etcd`.
 
+mod file;
 mod flags;
 mod given;
+mod listeners;
+mod logs;
 mod members;
 mod options;
+mod values;
 
 use std::{
     ffi::OsStr,
@@ -14,7 +18,7 @@ use std::{
 
 use clap::Args;
 
-use super::start::start;
+use super::start::start_logged;
 use crate::{
     api::etcd::ETCD_VERSION,
     config::Config,
@@ -23,11 +27,16 @@ use crate::{
 };
 
 use flags::{Effect, FLAGS};
-use given::Given;
+use given::{Given, SYNTAX};
+use logs::Log;
 use members::Membership;
 
 /// Name of a program that takes etcd's flags.
 const PROGRAM: &str = "etcd";
+
+/// Messages of the last log line after an error in the flags, and after any other.
+const WRONG_FLAGS: &str = "failed to verify flags";
+const FAILED: &str = "failed to run the member";
 
 /// Flags of etcd, unread.
 #[derive(Debug, Clone, Args)]
@@ -43,19 +52,21 @@ pub(super) fn is_etcd(program: &OsStr) -> bool {
 }
 
 impl EtcdArgs {
-    /// Runs the member until it stops.
+    /// Runs the member until it stops. After a failure, ends the process with etcd's exit code.
     ///
     /// # Errors
-    /// Returns the reason why the member did not start or had to stop.
+    /// Fails if the version or the help cannot be printed.
     pub fn run(self) -> Result<(), Fatal> {
         let environment = std::env::vars_os().filter_map(|(name, value)| {
             Some((name.into_string().ok()?, value.into_string().ok()?))
         });
         let mut given = match Given::read(&self.flags, environment) {
             Ok(given) => given,
+            Err(wrong) if wrong.code != SYNTAX => Log::fallback().fail(WRONG_FLAGS, &wrong.text),
             Err(wrong) => {
+                let usage = "Usage: etcd [flags]; etcd --help lists them";
                 // If standard error cannot be written, there is nowhere to report that.
-                let _unheard = writeln!(io::stderr(), "etcd: {}", wrong.text);
+                let _unheard = writeln!(io::stderr(), "{}\n{usage}", wrong.text);
                 process::exit(wrong.code);
             }
         };
@@ -65,8 +76,22 @@ impl EtcdArgs {
         if given.is_on("help") || given.is_on("h") {
             return print(&help());
         }
-        let config = config(&mut given)?;
-        start(config, &given.warnings)
+        let log = Log::start(&given)
+            .unwrap_or_else(|fatal| Log::fallback().fail(WRONG_FLAGS, &fatal.to_string()));
+        if let Some(path) = given.get("config-file").filter(|path| !path.is_empty()) {
+            slog::info!(log.logger, "loaded server configuration, other configuration command line \
+                flags and environment variables will be ignored if provided"; "path" => path);
+        }
+        let config = config(&mut given);
+        // Also before an error, whose reason may be a misspelt variable.
+        for warning in &given.warnings {
+            slog::warn!(log.logger, "{}", warning);
+        }
+        match config.map(|config| start_logged(config, log.logger.clone())) {
+            Ok(Ok(())) => Ok(()),
+            Ok(Err(fatal)) => log.fail(FAILED, &fatal.to_string()),
+            Err(fatal) => log.fail(WRONG_FLAGS, &fatal.to_string()),
+        }
     }
 }
 

@@ -9,7 +9,6 @@ use rustls::{
 use slog::{Logger, debug, info, warn};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::TcpStream,
     sync::watch,
     time::{sleep, timeout},
 };
@@ -24,9 +23,9 @@ use super::{
     subject::{Subject, Usage},
 };
 use crate::{
-    config::{Config, Side, TlsPort},
+    config::{Config, Security, Side, TlsPort},
     error::Fatal,
-    net::{identity::TlsIdentity, throttle::Burst},
+    net::{bind::Connected, identity::TlsIdentity, stream::Stream, throttle::Burst},
 };
 
 /// Time for a handshake, from the connection on. As in etcd since a flaw that let silent
@@ -91,7 +90,7 @@ struct Rejection {
     /// Whether the client has just closed the connection, as port probes do.
     is_probe: bool,
     /// Socket of a client that may still have to read the reason.
-    socket: Option<TcpStream>,
+    socket: Option<Stream>,
 }
 
 impl Rejection {
@@ -203,12 +202,15 @@ impl Acceptor {
 
     /// Does the handshake, if the client begins one. Returns `None` if the connection was refused,
     /// after logging the reason.
-    pub(crate) async fn accept(&self, socket: TcpStream, from: SocketAddr) -> Option<Accepted> {
-        let Some(tls) = &self.0.tls else {
-            return Some(Accepted { socket: Socket::Plain(socket), identity: None, plain: None });
+    pub(crate) async fn accept(&self, client: Connected) -> Option<Accepted> {
+        let (from, security) = (client.from, client.security);
+        let Some(tls) = self.0.tls.as_ref().filter(|_| security != Some(Security::Plain)) else {
+            let plain =
+                Accepted { socket: Socket::Plain(client.stream), identity: None, plain: None };
+            return (security != Some(Security::Tls)).then_some(plain);
         };
         // Boxed, because it is large, and connections last much longer than handshakes.
-        let handshake = Box::pin(timeout(HANDSHAKE_TIMEOUT, self.handshake(tls, socket, from)));
+        let handshake = Box::pin(timeout(HANDSHAKE_TIMEOUT, self.handshake(tls, client)));
         let rejection = match handshake.await {
             Ok(Ok(accepted)) => return Some(accepted),
             Ok(Err(rejection)) => rejection,
@@ -221,19 +223,13 @@ impl Acceptor {
         None
     }
 
-    async fn handshake(
-        &self,
-        tls: &Tls,
-        mut socket: TcpStream,
-        from: SocketAddr,
-    ) -> Result<Accepted, Rejection> {
-        let mut first = [0];
-        if socket.peek(&mut first).await? == 0 {
-            return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
-        }
-        if first != [HANDSHAKE_RECORD] {
-            if self.accepts_plain() {
-                let plain = Some(self.0.plain.subscribe());
+    async fn handshake(&self, tls: &Tls, client: Connected) -> Result<Accepted, Rejection> {
+        let Connected { stream: mut socket, from, security } = client;
+        // The client of a unix socket has no address that its certificate could name.
+        let from = matches!(socket, Stream::Tcp(_)).then_some(from);
+        if socket.peek().await? != HANDSHAKE_RECORD {
+            if security.map_or_else(|| self.accepts_plain(), |it| it == Security::Both) {
+                let plain = security.is_none().then(|| self.0.plain.subscribe());
                 return Ok(Accepted { socket: Socket::Plain(socket), identity: None, plain });
             }
             socket.write_all(speaks_https().as_bytes()).await?;
@@ -307,14 +303,14 @@ impl Tls {
         &self,
         certificates: &[CertificateDer<'_>],
         subject: Result<Subject, String>,
-        from: SocketAddr,
+        from: Option<SocketAddr>,
     ) -> Result<(), String> {
         if self.refuses_clients
             && let Some(leaf) = certificates.first()
         {
             check_member(leaf, subject.as_ref()?)?;
         }
-        if self.checks_addresses {
+        if let Some(from) = from.filter(|_| self.checks_addresses) {
             address::check(&subject?, from.ip().to_canonical()).await?;
         } else if self.names_users {
             subject?;
@@ -348,7 +344,7 @@ fn speaks_https() -> String {
 
 /// Closes a connection so that the client can read the last data: the system resets a connection
 /// that is closed with unread data, and the client may then lose the alert or the answer.
-async fn close(mut socket: TcpStream) {
+async fn close(mut socket: Stream) {
     let closing = async {
         socket.shutdown().await?;
         tokio::io::copy(&mut socket.take(UNREAD_BYTES), &mut tokio::io::sink()).await

@@ -24,7 +24,7 @@ use super::{
     subject::{Subject, Usage},
 };
 use crate::{
-    config::{Config, Side, is_unspecified, split_url},
+    config::{Config, Listener, Side, is_unspecified, normalize_host, split_url},
     error::Fatal,
 };
 
@@ -82,7 +82,9 @@ fn hosts(config: &Config, side: Side) -> Vec<String> {
             [config.addresses.listener(url).0, split_url(url).0.to_owned()]
         }
     };
-    let own = own.into_iter().filter(|host| !host.is_empty() && !is_unspecified(host));
+    let listeners = config.addresses.listeners.iter().filter_map(Listener::host);
+    let own = own.into_iter().chain(listeners.map(str::to_owned));
+    let own = own.filter(|host| normalize_host(host).is_ok() && !is_unspecified(host));
     let local = ["localhost", "127.0.0.1", "::1"].map(str::to_owned);
     own.chain(local).collect::<BTreeSet<_>>().into_iter().collect()
 }

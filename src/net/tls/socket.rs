@@ -6,18 +6,17 @@ use std::{
     task::{Context, Poll},
 };
 
-use tokio::{
-    io::{AsyncRead, AsyncWrite, ReadBuf},
-    net::TcpStream,
-};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_rustls::server::TlsStream;
+
+use crate::net::stream::Stream;
 
 /// Socket of an accepted connection.
 pub(crate) enum Socket {
     /// Without TLS.
-    Plain(TcpStream),
+    Plain(Stream),
     /// After a TLS handshake. Boxed, so that plain connections need no room for it.
-    Tls(Box<TlsStream<TcpStream>>),
+    Tls(Box<TlsStream<Stream>>),
 }
 
 impl AsyncRead for Socket {

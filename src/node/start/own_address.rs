@@ -91,12 +91,10 @@ impl Parts {
     ) -> Result<Option<(Sockets, String)>, Fatal> {
         let (mut elsewhere, mut nameless) = (None, None);
         for url in urls {
-            let (host, port) = self.config.addresses.listener(url);
+            let (addresses, own) = (self.config.addresses.clone(), url.clone());
             // On a blocking thread: a DNS lookup may take many seconds, and other tasks must
             // continue.
-            let bound = tokio::task::spawn_blocking(move || {
-                listener::try_bind(&host, port, "port in --cluster")
-            });
+            let bound = tokio::task::spawn_blocking(move || listener::bind_peers(&addresses, &own));
             match bound.await {
                 Ok(Ok(sockets)) => {
                     if let Some(why) = nameless.or(elsewhere) {

@@ -1,0 +1,117 @@
+//! Parses the values of etcd's flags.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use super::flags::{FEATURE_GATES, ValueKind};
+use crate::config::{Listener, Purpose, parse_names};
+
+/// Returns a value in one spelling, or the reason why it is invalid.
+pub(super) fn normalize(kind: ValueKind, value: &str) -> Result<String, String> {
+    let value = value.trim();
+    let parsed = match kind {
+        ValueKind::Text | ValueKind::List => Some(value.to_owned()),
+        ValueKind::Switch => parse_switch(value).map(|is_on| is_on.to_string()),
+        ValueKind::Number => value.parse::<u64>().ok().map(|number| number.to_string()),
+        ValueKind::Signed => value.parse::<i64>().ok().map(|number| number.to_string()),
+        ValueKind::Duration => parse_duration(value).map(|time| format!("{time:?}")),
+        ValueKind::Gates => parse_gates(value).map(|_| Some(value.to_owned()))?,
+        ValueKind::Choice(words) if words.contains(&value) => Some(value.to_owned()),
+        ValueKind::Choice(words) => return Err(format!("valid values are {}", words.join(", "))),
+        ValueKind::Urls => {
+            let urls = parse_names(value);
+            urls.iter().try_for_each(|url| Listener::parse(url, Purpose::Clients).map(drop))?;
+            Some(urls.join(","))
+        }
+    };
+    parsed.ok_or_else(|| "parse error".to_owned())
+}
+
+fn parse_switch(value: &str) -> Option<bool> {
+    match value.to_ascii_lowercase().as_str() {
+        "1" | "t" | "true" => Some(true),
+        "0" | "f" | "false" => Some(false),
+        _ => None,
+    }
+}
+
+/// Parses a duration as Go does, down to nanoseconds. A negative one is zero: both mean "off".
+pub(super) fn parse_duration(text: &str) -> Option<Duration> {
+    let mut rest = text.strip_prefix(['+', '-']).unwrap_or(text);
+    if rest == "0" {
+        return Some(Duration::ZERO);
+    }
+    let is_number = |c: char| c.is_ascii_digit() || c == '.';
+    let mut nanos = 0_u128;
+    loop {
+        let (number, behind) = rest.split_at(rest.find(|c| !is_number(c))?);
+        let (unit, behind) = behind.split_at(behind.find(is_number).unwrap_or(behind.len()));
+        let unit: u128 = match unit {
+            "ns" => 1,
+            "us" | "\u{b5}s" | "\u{3bc}s" => 1_000,
+            "ms" => 1_000_000,
+            "s" => 1_000_000_000,
+            "m" => 60_000_000_000,
+            "h" => 3_600_000_000_000,
+            _ => return None,
+        };
+        let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
+        let digits: u128 = format!("{whole}{fraction}").parse().ok()?;
+        let scale = 10_u128.checked_pow(fraction.len().try_into().ok()?)?;
+        nanos = nanos.checked_add(digits.checked_mul(unit)? / scale)?;
+        rest = behind;
+        if rest.is_empty() {
+            let nanos = i64::try_from(nanos).ok()?.unsigned_abs();
+            return Some(Duration::from_nanos(if text.starts_with('-') { 0 } else { nanos }));
+        }
+    }
+}
+
+/// Parses `Name=bool,…`. The last entry for a gate wins.
+pub(super) fn parse_gates(list: &str) -> Result<BTreeMap<&'static str, bool>, String> {
+    let entry = |entry: String| {
+        let (name, value) =
+            entry.split_once('=').ok_or_else(|| format!("missing bool value for {entry}"))?;
+        let gate = FEATURE_GATES.iter().find(|gate| gate.0 == name.trim());
+        let gate = gate.ok_or_else(|| format!("unrecognized feature gate: {name}"))?;
+        let is_on =
+            parse_switch(value.trim()).ok_or_else(|| format!("invalid value of {entry}"))?;
+        Ok((gate.0, is_on))
+    };
+    parse_names(list).into_iter().map(entry).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::{prelude::*, test_runner::RngSeed};
+
+    use super::*;
+
+    #[test]
+    fn malformed_durations_are_refused() {
+        for text in ["", "5", "s", ".s", "1m30", "1.2.3s", "1d", "--1s", "2562048h"] {
+            assert_eq!(parse_duration(text), None, "{text}");
+        }
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..Default::default() })]
+
+        #[test]
+        fn the_parts_of_a_duration_add_up(hours in 0..9999_u64, millis in 0..99_999_u64, micros in 0..9999_u64) {
+            let text = format!("{hours}h{}.{:03}s{micros}µs", millis / 1000, millis % 1000);
+            let sum = Duration::from_micros((hours * 3_600_000 + millis) * 1000 + micros);
+            let normal = normalize(ValueKind::Duration, &text).expect("a duration");
+            prop_assert_eq!(parse_duration(&normal), Some(sum));
+        }
+
+        #[test]
+        fn normalizing_is_idempotent(text in "([0-9]{1,22}|[-.,= tsmhµ]|AllBeta|unix://){0,5}") {
+            use ValueKind::{Duration, Gates, Number, Signed, Switch, Urls};
+            for kind in [Switch, Number, Signed, Duration, Gates, Urls] {
+                if let Ok(normal) = normalize(kind, &text) {
+                    prop_assert_eq!(normalize(kind, &normal), Ok(normal));
+                }
+            }
+        }
+    }
+}
