@@ -2,6 +2,7 @@
 
 use std::{
     fs::File,
+    io::{BufRead as _, BufReader, Write as _},
     path::Path,
     process::{Child, Command, Stdio},
 };
@@ -89,6 +90,32 @@ async fn commands_log_in() {
     let watch = ["bench", "watch", "--watchers", "3", "--total", "5", "--user", "root:secret"];
     report(&[&watch[..], &load[4..]].concat());
     assert!(metastore(&["snapshot", "status", text(&backup)]).status.success());
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test(flavor = "multi_thread")]
+async fn login_comes_from_variables_or_from_the_terminal() {
+    let certs = certificates();
+    let Some(etcd) = Etcd::start(certs.path()).await else { return };
+    // `script` gives the command a terminal.
+    let mut command = Command::new("script");
+    command.args(["-qec", r#""$PROGRAM" bench put --total 5 --endpoints "$URL""#, "/dev/null"]);
+    command.env("PROGRAM", env!("CARGO_BIN_EXE_metastore")).env("URL", &etcd.url);
+    command.env("METASTORE_CACERT", certs.path().join("ca.crt")).env("METASTORE_USER", "root");
+    let Ok(mut child) = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn() else {
+        return skipped("a password from the terminal", "script is not installed");
+    };
+    let mut prompt = Vec::new();
+    let mut screen = BufReader::new(child.stdout.take().expect("a pipe"));
+    screen.read_until(b':', &mut prompt).expect("a prompt");
+    assert_eq!(String::from_utf8_lossy(&prompt), "Password of root:");
+    writeln!(child.stdin.as_mut().expect("a pipe"), "secret").expect("type the password");
+    assert!(child.wait().expect("an exit code").success());
+
+    for (password, is_right) in [("secret", true), ("wrong", false)] {
+        let output = command.env("METASTORE_PASSWORD", password).output().expect("a run");
+        assert_eq!(output.status.success(), is_right, "{output:?}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
