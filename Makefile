@@ -54,7 +54,7 @@ export PROTOC ?= /opt/homebrew/opt/protobuf@21/bin/protoc
 endif
 endif
 
-.PHONY: help run cluster build test clients statements kubernetes verify fix sim mutants bench chaos powercut diskfaults upgrade fixtures abuse fuzz clean deps
+.PHONY: help run cluster build test clients statements kubernetes products verify fix sim mutants bench chaos powercut diskfaults upgrade fixtures abuse fuzz clean deps
 
 help: ## list all targets
 	@grep -E '^[a-z]+:.*##' Makefile | sed 's/:.*## /	/' | expand -t 10
@@ -92,6 +92,10 @@ statements: deps ## run the etcd conformance tests against etcd itself (ETCD=3.7
 
 kubernetes: build ## run Kubernetes' own storage tests, each against NODES=n members (needs Go)
 	METASTORE_MEMBERS=$(NODES) scripts/kubernetes.sh "$(abspath $(BINARY))" "$(abspath $(TARGET_DIR))/kubernetes"
+
+products: build ## run Kubernetes' API server and Patroni on metastore (needs micromamba or conda)
+	tests/products/apiserver.sh "$(abspath $(BINARY))" "$(abspath $(TARGET_DIR))/products"
+	tests/products/patroni.sh "$(abspath $(BINARY))" "$(abspath $(TARGET_DIR))/products"
 
 verify: deps ## check formatting, lints and documentation
 	@scripts/deps.sh lint
