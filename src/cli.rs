@@ -39,7 +39,7 @@ pub use cert::{CaArgs, CertCommand, ClientCertArgs, MemberArgs, OutputArgs};
 pub use client::{ClientArgs, Secret};
 pub use etcd::EtcdArgs;
 pub use settings::{Refusal, Settings};
-pub use snapshot::{RestoreArgs, SaveArgs, SnapshotCommand, StatusArgs};
+pub use snapshot::{ImportArgs, RestoreArgs, SaveArgs, SnapshotCommand, StatusArgs};
 pub use tls::TlsArgs;
 pub use users::AuthArgs;
 pub use web::WebArgs;
@@ -287,6 +287,16 @@ impl Args {
     /// Fails if options contradict each other, or if no node can run with them. Options that only a
     /// first start reads are validated only while the node has no data.
     pub fn into_config(self) -> Result<Config, Fatal> {
+        let config = self.into_config_for_any_member()?;
+        if !config.has_data() {
+            config.check_place()?;
+            config.check_first_start()?;
+        }
+        Ok(config)
+    }
+
+    /// Returns the configuration without checking the member's id, cluster and directory.
+    fn into_config_for_any_member(self) -> Result<Config, Fatal> {
         let host = config::normalize_host(&self.host).map_err(|reason| {
             let what = format!("--host `{}` cannot be used: {reason}", self.host.escape_debug());
             Fatal::new(what, "name a host or an address, without a port")
@@ -300,6 +310,7 @@ impl Args {
             id: self.id,
             cluster: config::read_cluster(&self.cluster)?,
             join: self.join,
+            etcd_member: None,
             host,
             port: self.port,
             data_dir: self.data_dir,
@@ -325,10 +336,6 @@ impl Args {
             tls,
         };
         config.check()?;
-        if !config.has_data() {
-            config.check_place()?;
-            config.check_first_start()?;
-        }
         Ok(config)
     }
 }

@@ -4,6 +4,7 @@
 //! Each component takes only the values it needs.
 
 mod addresses;
+mod etcd_member;
 mod listeners;
 mod place;
 mod quantity;
@@ -18,6 +19,7 @@ use std::{path::PathBuf, time::Duration};
 use crate::error::Fatal;
 
 pub use addresses::Addresses;
+pub use etcd_member::{EtcdMember, derive_cluster_id, derive_member_id, member_urls};
 pub use listeners::{ClientRules, ListenAddress, Listener, Purpose, Security};
 pub use place::{check_path, printable, stored_members};
 pub use quantity::{parse_count, parse_duration, parse_length, parse_port_number, parse_size};
@@ -88,6 +90,8 @@ pub struct Config {
     pub cluster: Vec<ClusterEntry>,
     /// Whether this member was added to a running cluster.
     pub join: bool,
+    /// Name and further settings of a member that was started with etcd's command line.
+    pub etcd_member: Option<EtcdMember>,
     /// Host of the client listener: a name or an address. An IPv6 address has no brackets here, so
     /// bind `(host, port)` instead of joining both with a colon.
     pub host: String,
@@ -135,9 +139,12 @@ pub struct Config {
 }
 
 impl Config {
-    /// Returns the node's own directory, `{data-dir}/{id}`.
+    /// Returns the node's own directory: `{data-dir}/{id}`, except with etcd's command line.
     pub fn node_dir(&self) -> PathBuf {
-        self.data_dir.join(self.id.to_string())
+        match &self.etcd_member {
+            Some(own) => own.dir.clone(),
+            None => self.data_dir.join(self.id.to_string()),
+        }
     }
 
     /// Returns the election timeout in ticks of raft's logical clock.

@@ -79,6 +79,9 @@ pub const STEPS: u32 = 6;
 /// First protocol with users and roles.
 pub const AUTH: u32 = 7;
 
+/// First protocol in which members have names and several URLs, and clusters a downgrade target.
+pub const NAMES: u32 = 7;
+
 /// Range of supported versions, from the oldest to the newest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Versions {

@@ -4,6 +4,8 @@
 mod authority;
 #[path = "etcd_command_line/deployments.rs"]
 mod deployments;
+#[path = "etcd_command_line/files.rs"]
+mod files;
 #[path = "etcd_command_line/flags.rs"]
 mod flags;
 #[path = "etcd_command_line/listeners.rs"]
@@ -12,7 +14,11 @@ mod listeners;
 mod logs;
 #[path = "etcd_command_line/member.rs"]
 mod member;
+#[path = "etcd_command_line/members.rs"]
+mod members;
 mod process;
+#[path = "etcd_command_line/site.rs"]
+mod site;
 
 use std::{
     fs,
@@ -138,6 +144,7 @@ async fn members_found_a_cluster_join_it_and_restart() {
         let (client, peer) = (url("http", ports[number].0), url("http", ports[number].1));
         vec![
             format!("--name=m{number}"),
+            "--strict-reconfig-check=false".to_owned(),
             format!("--listen-client-urls={client}"),
             format!("--advertise-client-urls={client}"),
             format!("--listen-peer-urls={peer}"),

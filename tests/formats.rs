@@ -13,6 +13,8 @@ mod contents;
 mod data;
 #[path = "formats/messages.rs"]
 mod messages;
+#[path = "formats/names.rs"]
+mod names;
 #[path = "formats/refusals.rs"]
 mod refusals;
 #[path = "formats/samples.rs"]

@@ -280,6 +280,7 @@ impl Runner {
                     id: *member,
                     peer_url: format!("n{member}"),
                     promote_when_caught_up: !learner,
+                    more_peer_urls: Vec::new(),
                 };
                 (node, Op::AddMember(add))
             }

@@ -310,7 +310,7 @@ impl Rig {
         let learners = conf_state.learners.iter().map(|id| (*id, true));
         let mut members: Vec<Member> = voters.chain(learners).map(member).collect();
         members.sort_by_key(|member| member.id);
-        Members { cluster_id: 7, members, removed_ids: Vec::new() }
+        Members { cluster_id: 7, members, removed_ids: Vec::new(), ..Members::default() }
     }
 
     /// Completes the pending snapshot transfers.

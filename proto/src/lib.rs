@@ -5,8 +5,11 @@
 
 #[warn(missing_docs, clippy::all)]
 mod keys;
+#[warn(missing_docs, clippy::all)]
+mod members;
 
 pub use keys::{End, KeyRange};
+pub use members::split_urls;
 pub use metastore::v1::*;
 
 pub mod metastore {

@@ -15,7 +15,7 @@ use crate::{
     config::{parse_count, parse_id},
     error::Fatal,
     machine::Revisions,
-    snapshot::{Format, Restore, Save, Status},
+    snapshot::{Format, Import, Restore, Save, Status},
 };
 
 /// Commands for snapshot files.
@@ -28,6 +28,24 @@ pub enum SnapshotCommand {
     /// Create a new cluster of one member from a snapshot file of metastore, or of etcd 3.4 or
     /// later.
     Restore(RestoreArgs),
+    /// Convert the data directory of a stopped etcd, with its members, for etcd's command line.
+    Import(ImportArgs),
+}
+
+/// Options of `snapshot import`.
+#[derive(Debug, Clone, Args)]
+pub struct ImportArgs {
+    /// Data directory of etcd, which contains `member`; it is only read.
+    #[arg(value_name = "ETCD_DIR")]
+    pub source: PathBuf,
+
+    /// Directory for the converted data; it is created and must not exist.
+    #[arg(long, env = "METASTORE_DATA_DIR", hide_env = true, value_name = "DIR")]
+    pub data_dir: PathBuf,
+
+    /// Directory of etcd's log, if etcd ran with --wal-dir.
+    #[arg(long, value_name = "DIR")]
+    pub wal_dir: Option<PathBuf>,
 }
 
 /// Options of `snapshot save`.
@@ -120,6 +138,9 @@ impl SnapshotCommand {
                 Status { file, format: write_out }.run()?
             }
             Self::Restore(args) => args.into_restore().run()?,
+            Self::Import(ImportArgs { source, data_dir, wal_dir }) => {
+                Import { source, wal_dir, data_dir }.run()?
+            }
         };
         // A closed standard output is not an error.
         let _unheard = writeln!(io::stdout(), "{report}");

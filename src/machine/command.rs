@@ -16,7 +16,7 @@ use super::txn;
 use crate::{
     error::Fatal,
     proto::{Command, Payload, command::Op, etcdserverpb::request_op::Request},
-    version::{AUTH, PROTOCOL},
+    version::{AUTH, NAMES, PROTOCOL},
 };
 
 /// Newest payload version that this program reads: the protocol version of the newest command it
@@ -38,6 +38,9 @@ pub fn version_of(command: &Command) -> u32 {
 fn version_of_op(op: Option<&Op>) -> u32 {
     match op {
         None => PROTOCOL.newest(),
+        Some(Op::AddMember(add)) if !add.more_peer_urls.is_empty() => NAMES,
+        Some(Op::SetPeerUrl(set)) if !set.more_peer_urls.is_empty() => NAMES,
+        Some(Op::PublishMember(_) | Op::SetDowngrade(_)) => NAMES,
         Some(
             Op::Put(_)
             | Op::Delete(_)
@@ -172,6 +175,8 @@ pub fn is_of_clients(op: &Op) -> bool {
         | Op::SetPeerUrl(_)
         | Op::AddMember(_)
         | Op::PromoteMember(_)
+        | Op::PublishMember(_)
+        | Op::SetDowngrade(_)
         | Op::RemoveMember(_) => false,
     }
 }
@@ -331,7 +336,12 @@ mod tests {
 
     #[test]
     fn configuration_changes_are_simple_and_add_learners() {
-        let add = AddMember { id: 4, peer_url: "http://d:1".into(), promote_when_caught_up: true };
+        let add = AddMember {
+            id: 4,
+            peer_url: "http://d:1".into(),
+            promote_when_caught_up: true,
+            more_peer_urls: Vec::new(),
+        };
         for (op, id, kind) in [
             (Op::AddMember(add), 4, ConfChangeType::AddLearnerNode),
             (Op::PromoteMember(PromoteMember { id: 5 }), 5, ConfChangeType::AddNode),

@@ -8,8 +8,8 @@ use raft::eraftpb::ConfState;
 use sha2::{Digest, Sha256};
 
 use crate::proto::{
-    AddMember, BindIncarnation, FoundingRecord, Member, Members, Outcome, SetClientUrl, SetPeerUrl,
-    command::Op, outcome,
+    AddMember, BindIncarnation, FoundingRecord, Member, Members, Outcome, PublishMember,
+    SetClientUrl, SetDowngrade, SetPeerUrl, Unit, command::Op, outcome, split_urls,
 };
 
 /// Outcome of a command, and the new members if they change.
@@ -43,7 +43,7 @@ pub fn founding_members(founding: &FoundingRecord) -> Members {
         })
         .collect();
     members.sort_by_key(|member| member.id);
-    Members { cluster_id: cluster_id(founding), members, removed_ids: Vec::new() }
+    Members { cluster_id: cluster_id(founding), members, ..Members::default() }
 }
 
 /// Returns the raft configuration of these members, sorted by id.
@@ -74,12 +74,12 @@ pub fn voters_after(members: &Members, change: &Op) -> Option<Vec<u64>> {
 
 /// Adds a learner. The call is idempotent for the same id and URL.
 pub(super) fn add(members: &Members, add: &AddMember) -> Decision {
-    let AddMember { id, peer_url, promote_when_caught_up } = add;
+    let AddMember { id, peer_url, promote_when_caught_up, more_peer_urls } = add;
     if *id == 0 {
         return conflict("a member's id is at least 1");
     }
     if let Some(present) = member(members, *id) {
-        return if present.peer_url == *peer_url {
+        return if present.peer_url == *peer_url && present.more_peer_urls == *more_peer_urls {
             unchanged(present)
         } else {
             conflict(format!("id {id} is in use by the member at {}", present.peer_url))
@@ -88,12 +88,13 @@ pub(super) fn add(members: &Members, add: &AddMember) -> Decision {
     if members.removed_ids.binary_search(id).is_ok() {
         return conflict(format!("id {id} was used before; ids are never reused"));
     }
-    if let Some(owner) = url_owner(members, peer_url) {
-        return conflict(format!("{peer_url} is in use by member {owner}"));
+    if let Some(why) = url_in_use(members, *id, peer_url, more_peer_urls) {
+        return conflict(why);
     }
     let added = Member {
         id: *id,
         peer_url: peer_url.clone(),
+        more_peer_urls: more_peer_urls.clone(),
         learner: true,
         promote_when_caught_up: *promote_when_caught_up,
         ..Member::default()
@@ -159,19 +160,39 @@ pub(super) fn set_client_url(members: &Members, set: &SetClientUrl) -> Decision 
     if present.client_url == set.client_url {
         return unchanged(present);
     }
-    update(members, set.id, |member| member.client_url.clone_from(&set.client_url))
+    update(members, set.id, |member| {
+        member.client_url.clone_from(&set.client_url);
+        member.more_client_urls.clear();
+    })
 }
 
-/// Sets the address at which other members reach a member.
+/// Sets the name of a member and all its client URLs.
+pub(super) fn publish(members: &Members, publish: &PublishMember) -> Decision {
+    update(members, publish.id, |member| {
+        member.name.clone_from(&publish.name);
+        (member.client_url, member.more_client_urls) = split_urls(&publish.client_urls);
+    })
+}
+
+/// Enables or cancels a downgrade.
+pub(super) fn set_downgrade(members: &Members, set: &SetDowngrade) -> Decision {
+    let after = Members { downgrade_to: set.target.clone(), ..members.clone() };
+    (super::answer(outcome::Result::Done(Unit {})), Some(after))
+}
+
+/// Sets the addresses at which other members reach a member.
 pub(super) fn set_peer_url(members: &Members, set: &SetPeerUrl) -> Decision {
     let Some(present) = member(members, set.id) else { return not_found(set.id) };
-    if present.peer_url == set.peer_url {
+    if present.peer_url == set.peer_url && present.more_peer_urls == set.more_peer_urls {
         return unchanged(present);
     }
-    if let Some(owner) = url_owner(members, &set.peer_url) {
-        return conflict(format!("{} is in use by member {owner}", set.peer_url));
+    if let Some(why) = url_in_use(members, set.id, &set.peer_url, &set.more_peer_urls) {
+        return conflict(why);
     }
-    update(members, set.id, |member| member.peer_url.clone_from(&set.peer_url))
+    update(members, set.id, |member| {
+        member.peer_url.clone_from(&set.peer_url);
+        member.more_peer_urls.clone_from(&set.more_peer_urls);
+    })
 }
 
 /// Refuses a command that conflicts with the current members.
@@ -191,8 +212,13 @@ fn took_effect(member: Member) -> Outcome {
     Outcome { result: Some(outcome::Result::Member(member)), ..Outcome::default() }
 }
 
-fn url_owner(members: &Members, peer_url: &str) -> Option<u64> {
-    members.members.iter().find(|member| member.peer_url == peer_url).map(|member| member.id)
+/// Returns the conflict if a member other than `id` has one of these peer URLs.
+fn url_in_use(members: &Members, id: u64, first: &String, more: &[String]) -> Option<String> {
+    [first].into_iter().chain(more).find_map(|url| {
+        let mut others = members.members.iter().filter(|member| member.id != id);
+        let owner = others.find(|it| it.peer_url == *url || it.more_peer_urls.contains(url))?;
+        Some(format!("{url} is in use by member {}", owner.id))
+    })
 }
 
 /// Changes one member, which must exist.

@@ -373,8 +373,22 @@ impl<E: Engine> View<E> {
         scratch: &Path,
         check: Check<'_>,
     ) -> Result<Exported, BackupError> {
+        self.export_as(None, file, scratch, check)
+    }
+
+    /// Like [`View::export`], and names this version of etcd's storage in the file.
+    ///
+    /// # Errors
+    /// As [`View::export`].
+    pub fn export_as(
+        &self,
+        version: Option<&str>,
+        file: File,
+        scratch: &Path,
+        check: Check<'_>,
+    ) -> Result<Exported, BackupError> {
         let _kept = self.keep_history()?;
-        backup::export(&self.freeze(), file, scratch, check)
+        backup::export(&self.freeze(), version, file, scratch, check)
     }
 
     /// Holds the garbage collection floor, so that a database snapshot taken after this keeps all

@@ -20,6 +20,7 @@ use super::{
 };
 use crate::{
     check::Report,
+    config::EtcdMember,
     error::{Fatal, Rejected},
     machine::{self, View, command},
     metrics::{NodeStatus, PeerStatus},
@@ -52,6 +53,7 @@ pub(super) struct NodeState {
     /// Receives fatal errors; the first one stops the node.
     pub fatal: mpsc::UnboundedSender<Fatal>,
     pub scratch_dir: PathBuf,
+    pub etcd_member: Option<EtcdMember>,
     /// Client that forwards client requests to the leader.
     pub client: PeerClient,
 }

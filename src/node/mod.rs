@@ -23,6 +23,7 @@
 //! | `watch` | runs the watch hub |
 //! | `check` | compares the members' state hashes |
 //! | `upkeep` | auto-compaction, storage quota, freeing disk space |
+//! | `etcd_member` | publishes the name and URLs of a member with etcd's command line |
 //! | `data_dir` | layout of the data directory |
 //! | `closing` | ends long-lived streams before a shutdown |
 
@@ -32,6 +33,7 @@ mod check;
 mod closing;
 mod corruption;
 mod data_dir;
+mod etcd_member;
 mod forwarding;
 mod handle;
 mod lease;
@@ -78,9 +80,13 @@ use crate::{
     transport::{PeerClient, PeerService, ServerOptions, Timing, server},
 };
 
+pub use etcd_member::stored_member_id;
 pub use handle::Handle;
 pub use role::Leadership;
-pub use start::restored::found_restored;
+pub use start::{
+    interfaces::main_address,
+    restored::{create_complete, found_imported, found_restored},
+};
 pub use watch::control::{WatchControl, WatchNotices};
 
 use closing::StreamShutdown;
@@ -177,6 +183,7 @@ impl Node {
                 leader_lost: observed::Sender::new(tokio::time::Instant::now()),
                 fatal: fatal_sender,
                 scratch_dir: data_dir.snap(),
+                etcd_member: config.etcd_member.clone(),
                 client: PeerClient::with_tls(connect_timeout, tls.clone())?,
             }),
         };
@@ -219,7 +226,7 @@ impl Node {
             biased;
             Some(fatal) = self.fatal.recv() => Err(fatal),
             _ = self.removed.wait_for(|removed| *removed) => {
-                slog::info!(self.parts.logger, "removed from the cluster");
+                self.parts.log_removal();
                 Ok(())
             }
         }
@@ -264,15 +271,29 @@ impl Parts {
     /// Continues from the stored state: as a member, or by forming or joining a cluster first. If
     /// the host name of this member has no address yet, a task waits for it after this returns.
     async fn begin(self: Arc<Self>, recovered: Recovered) -> Result<(), Fatal> {
+        let recovered = self.force_new_cluster(recovered)?;
         let (urls, stored) = match recovered.identity {
             Some(identity) => {
                 let stored = self.open_state(&identity, &recovered)?;
+                if self.config.etcd_member.is_some()
+                    && stored.members().removed_ids.contains(&identity.member_id)
+                {
+                    (self.removed)();
+                    return Ok(());
+                }
                 self.check_rollback(identity, &recovered, &stored).await?;
                 let url = self.own_url(&identity, &stored).await;
                 (self.own_urls(url, &stored.members()), Some((identity, stored)))
             }
             None => {
-                self.config.check_first_start()?;
+                match &self.config.etcd_member {
+                    None => self.config.check_first_start()?,
+                    Some(own) if own.founders.is_some() || self.config.join => {}
+                    Some(own) => {
+                        let dir = own.dir.display();
+                        return Err(Fatal::corrupt(format!("the member in {dir} has no cluster")));
+                    }
+                }
                 (vec![self.config.peer_url().to_owned()], None)
             }
         };
@@ -300,11 +321,22 @@ impl Parts {
         });
         self.choose_tls(&url, known.as_ref().unwrap_or(&url))?;
         self.serve_peers(sockets, &url)?;
-        if let Some((identity, machine)) = stored {
-            return self.run(identity, recovered, machine);
-        }
         let parts = Arc::clone(self);
-        self.spawn_start(async move { parts.form().await });
+        match stored {
+            // Imported data have not been compared with those of the other founders yet.
+            Some((identity, machine))
+                if recovered.last == raftlog::FOUNDING_POSITION
+                    && !machine.members().origin.is_empty() =>
+            {
+                self.spawn_start(async move {
+                    let founders = machine.members();
+                    parts.await_majority(&founders).await?;
+                    parts.run(identity, recovered, machine)
+                })
+            }
+            Some((identity, machine)) => return self.run(identity, recovered, machine),
+            None => self.spawn_start(async move { parts.form().await }),
+        }
         Ok(())
     }
 

@@ -183,6 +183,11 @@ impl Parts {
             heartbeat_ticks: HEARTBEAT_TICKS,
             snapshot_count: self.config.snapshot_count,
             protocol: machine.protocol(),
+            guards_removals: self
+                .config
+                .etcd_member
+                .as_ref()
+                .is_none_or(|own| own.strict_reconfig_check),
             ..Options::new(self.config.id, nonce, rand::random())
         };
         Replica::new(options, log, applied, members, alarms, self.logger.clone())

@@ -29,12 +29,21 @@ const OWN_URL_TIMEOUT: Duration = Duration::from_millis(700);
 impl Parts {
     /// Starts the background tasks of a running member.
     pub(super) fn start_upkeep(self: &Arc<Self>, running: Arc<Running>) {
-        self.compare_flags(&running.directory.applied());
+        if self.config.etcd_member.is_none() {
+            self.compare_flags(&running.directory.applied());
+        }
         let parts = Arc::clone(self);
         let member = Arc::clone(&running);
         tokio::spawn(async move {
             let announced = async {
-                tokio::join!(parts.announce_readiness(), parts.announce_client_url(&member))
+                if let Some(own) = &parts.config.etcd_member {
+                    return parts.announce_as_etcd(&member, own).await;
+                }
+                let ready = async {
+                    parts.await_readiness(&member).await;
+                    parts.log_readiness();
+                };
+                tokio::join!(ready, parts.announce_client_url(&member));
             };
             parts.cancel.run_until_cancelled(announced).await;
         });
@@ -93,11 +102,22 @@ impl Parts {
         }
     }
 
-    /// Logs once the first linearizable read has succeeded.
-    async fn announce_readiness(&self) {
-        while self.handle.is_ready().await.is_err() {
+    /// Waits until this member has the role that it was added for, and a linearizable read succeeds.
+    pub(super) async fn await_readiness(&self, running: &Running) {
+        loop {
+            let members = running.directory.applied();
+            let is_ready = match machine::member(&members, self.config.id) {
+                Some(own) if own.stays_learner() => self.handle.read().await.is_ok(),
+                _ => self.handle.is_ready().await.is_ok(),
+            };
+            if is_ready {
+                return;
+            }
             sleep(Duration::from_millis(20)).await;
         }
+    }
+
+    pub(super) fn log_readiness(&self) {
         slog::info!(self.logger, "ready to serve client requests");
     }
 

@@ -85,6 +85,8 @@ pub struct Options {
     /// Newest protocol version that every member is known to support, because the applied entries
     /// need it.
     pub protocol: u32,
+    /// Whether a removal is refused if too few of the remaining voters work.
+    pub guards_removals: bool,
 }
 
 impl Options {
@@ -102,6 +104,7 @@ impl Options {
             max_persist_bytes: 128 << 20,
             max_apply_bytes: 64 << 20,
             protocol: PROTOCOL.oldest(),
+            guards_removals: true,
         }
     }
 

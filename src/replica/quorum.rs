@@ -97,6 +97,9 @@ impl<E: Engine> Replica<E> {
             Some(Op::PromoteMember(promote)) => Some(promote.id),
             _ => None,
         };
+        if promoted.is_none() && !self.options.guards_removals {
+            return Quorum::Works;
+        }
         let (term, now) = (self.node.raft.term, self.now);
         let answers = &mut self.membership.answers;
         answers.enter(term, now);

@@ -149,7 +149,12 @@ fn message(kind: MessageType, term: u64) -> Message {
 
 fn add(id: u64) -> Op {
     let peer_url = format!("http://h:{id}");
-    Op::AddMember(AddMember { id, peer_url, promote_when_caught_up: false })
+    Op::AddMember(AddMember {
+        id,
+        peer_url,
+        promote_when_caught_up: false,
+        more_peer_urls: Vec::new(),
+    })
 }
 
 #[test]

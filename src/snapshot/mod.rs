@@ -1,6 +1,7 @@
 //! Commands for snapshot files: save one from a running cluster, show its content, and create a new
 //! cluster from it.
 
+mod etcd_dir;
 mod progress;
 mod restore;
 mod save;
@@ -11,10 +12,14 @@ use std::path::Path;
 use crate::{
     config::check_path,
     error::Fatal,
-    machine::{BackupError, Contents},
-    storage::bolt::{self, Reader},
+    machine::{self, BackupError, Contents, Imported, Revisions},
+    storage::{
+        bolt::{self, Reader},
+        rocks::RocksEngine,
+    },
 };
 
+pub use etcd_dir::{EtcdDir, Import};
 pub use restore::Restore;
 pub use save::Save;
 pub use status::{Format, Status};
@@ -46,6 +51,22 @@ fn contents(path: &Path) -> Result<(Reader, Contents), Fatal> {
         Ok(())
     });
     Ok((reader, contents.map_err(failed)?))
+}
+
+/// Fills an empty state database from a snapshot file, and shows the progress.
+fn import(
+    path: &Path,
+    engine: &RocksEngine,
+    reader: &Reader,
+    contents: &Contents,
+    revisions: Revisions,
+) -> Result<Imported, Fatal> {
+    let mut progress = Progress::records("restoring", Some(contents.changes));
+    let imported = machine::import(engine, reader, contents, revisions, &mut |done| {
+        progress.set(done);
+        Ok(())
+    });
+    imported.map_err(|error| failed("restore", path, error))
 }
 
 /// Returns the error for a snapshot file that cannot be used.

@@ -2,16 +2,13 @@
 
 use std::path::PathBuf;
 
-use super::{Progress, Report, check_file, contents, failed};
+use super::{Report, check_file, contents, failed, import};
 use crate::{
     config::{check_path, parse_cluster},
     error::Fatal,
-    machine::{self, Contents, Imported, Revisions},
+    machine::{Contents, Imported, Revisions},
     node,
-    storage::{
-        bolt::{Reader, Trailer, trailing_sha256},
-        rocks::RocksEngine,
-    },
+    storage::bolt::{Trailer, trailing_sha256},
 };
 
 /// Options of a restore.
@@ -56,7 +53,7 @@ impl Restore {
         let (reader, contents) = contents(&self.file)?;
         let root = self.data_dir.join(self.id.to_string());
         let (identity, imported) = node::found_restored(&root, self.id, &peer_url, |engine| {
-            self.import(engine, &reader, &contents)
+            import(&self.file, engine, &reader, &contents, self.revisions)
         })?;
         Ok(self.report(&contents, identity.cluster_id, imported, &peer_url))
     }
@@ -103,20 +100,6 @@ impl Restore {
                  give --skip-hash-check",
             )),
         }
-    }
-
-    fn import(
-        &self,
-        engine: &RocksEngine,
-        reader: &Reader,
-        contents: &Contents,
-    ) -> Result<Imported, Fatal> {
-        let mut progress = Progress::records("restoring", Some(contents.changes));
-        let imported = machine::import(engine, reader, contents, self.revisions, &mut |done| {
-            progress.set(done);
-            Ok(())
-        });
-        imported.map_err(|error| failed("restore", &self.file, error))
     }
 
     fn report(

@@ -55,7 +55,7 @@ impl Status {
 }
 
 fn to_json(contents: &Contents, trailer: Trailer) -> Report {
-    json!({
+    let mut status = json!({
         "hash": contents.hash,
         "revision": contents.revision(),
         "compactRevision": contents.compacted,
@@ -63,8 +63,11 @@ fn to_json(contents: &Contents, trailer: Trailer) -> Report {
         "totalSize": contents.size_bytes,
         "leases": contents.leases,
         "sha256": trailer == Trailer::Right,
-    })
-    .to_string()
+    });
+    if let Some(version) = &contents.version {
+        status["version"] = json!(version);
+    }
+    status.to_string()
 }
 
 fn to_text(contents: &Contents, trailer: Trailer) -> Report {
@@ -76,7 +79,7 @@ fn to_text(contents: &Contents, trailer: Trailer) -> Report {
         Trailer::Right => "right",
         _ => "none (the file was not saved over the API)",
     };
-    let lines = [
+    let mut lines = vec![
         format!("hash        {:08x}", contents.hash),
         format!("revision    {}", contents.revision()),
         format!("compacted   {compacted}"),
@@ -85,5 +88,6 @@ fn to_text(contents: &Contents, trailer: Trailer) -> Report {
         format!("leases      {}", contents.leases),
         format!("checksum    {checksum}"),
     ];
+    lines.extend(contents.version.iter().map(|version| format!("version     {version}")));
     lines.join("\n")
 }

@@ -9,6 +9,7 @@
 use std::{
     collections::BTreeMap,
     sync::{Arc, OnceLock},
+    time::{Duration, Instant},
 };
 
 use parking_lot::Mutex;
@@ -38,6 +39,13 @@ pub enum Verdict {
     WrongIncarnation,
 }
 
+/// Open stream of messages from this member to a peer.
+#[derive(Debug)]
+pub(super) struct Link {
+    pub since: Instant,
+    pub url: String,
+}
+
 /// Present members of the cluster. Clones share the same data.
 #[derive(Debug, Clone)]
 pub struct Directory {
@@ -51,6 +59,8 @@ struct DirectoryState {
     // merged members are built, and never during a wait.
     sources: Mutex<Sources>,
     merged: watch::Sender<Arc<Members>>,
+    // Needs a lock, because each stream has a task. Held for one lookup.
+    links: Mutex<BTreeMap<u64, Link>>,
     /// URL at which the peers find this member, even if the applied state has another.
     own_url: OnceLock<String>,
     // Needs a lock, because the raft task sets it and connection tasks compare with it. Held for
@@ -72,9 +82,17 @@ impl Directory {
     pub fn new(identity: Identity, applied: Arc<Members>) -> Self {
         let (merged, _) = watch::channel(Arc::clone(&applied));
         let sources = Mutex::new(Sources { applied, unconfirmed: BTreeMap::new() });
-        let (own_url, word, traffic) = Default::default();
+        let (own_url, word, links, traffic) = Default::default();
         Self {
-            shared: Arc::new(DirectoryState { identity, sources, merged, own_url, word, traffic }),
+            shared: Arc::new(DirectoryState {
+                identity,
+                sources,
+                merged,
+                links,
+                own_url,
+                word,
+                traffic,
+            }),
         }
     }
 
@@ -186,13 +204,29 @@ impl Directory {
         self.shared.own_url.get().cloned().or_else(applied)
     }
 
-    /// Returns the peer URL of a member, if the member is known.
+    /// Returns the peer URL of a member, if the member is known. Prefers the URL of the open stream
+    /// if the member has several.
     pub fn peer_url(&self, id: u64) -> Option<String> {
         let members = self.shared.merged.borrow();
-        find(&members, id).map(|member| member.peer_url.clone())
+        let member = find(&members, id)?;
+        match self.shared.links.lock().get(&id) {
+            Some(Link { url, .. }) if member.more_peer_urls.contains(url) => Some(url.clone()),
+            _ => Some(member.peer_url.clone()),
+        }
     }
 
-    /// Returns the URLs at which a member may be reached: first the applied one, then one from
+    /// Returns for how long the stream to a peer has been open, or `None` if it is not.
+    pub fn connected_for(&self, peer: u64) -> Option<Duration> {
+        self.shared.links.lock().get(&peer).map(|link| link.since.elapsed())
+    }
+
+    pub(super) fn set_link(&self, peer: u64, link: Option<Link>) {
+        let mut links = self.shared.links.lock();
+        links.remove(&peer);
+        links.extend(link.map(|link| (peer, link)));
+    }
+
+    /// Returns the URLs at which a member may be reached: first the applied ones, then those of
     /// another report. Returns none for an unknown member. A wrong URL is harmless, because a
     /// member refuses requests that are meant for another.
     ///
@@ -201,8 +235,7 @@ impl Directory {
     pub fn peer_urls(&self, id: u64) -> Vec<String> {
         let sources = self.shared.sources.lock();
         let said = [find(&sources.applied, id), sources.unconfirmed.get(&id)];
-        let mut urls: Vec<_> =
-            said.into_iter().flatten().map(|member| member.peer_url.clone()).collect();
+        let mut urls: Vec<_> = said.into_iter().flatten().flat_map(Member::peer_urls).collect();
         if urls.first().is_some_and(|url| is_https(url)) {
             urls.retain(|url| is_https(url));
         }
@@ -273,7 +306,7 @@ mod tests {
     }
 
     fn members(list: Vec<Member>, removed_ids: Vec<u64>) -> Members {
-        Members { cluster_id: 7, members: list, removed_ids }
+        Members { cluster_id: 7, members: list, removed_ids, ..Members::default() }
     }
 
     fn directory() -> Directory {

@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 use super::{
     Dismissal, OnDismissed, Timing,
     client::{self, CallError, PeerClient},
-    directory::Directory,
+    directory::{Directory, Link},
     frame, headers,
     inbox::Inbox,
     outbox::{Losses, OutboxReceiver, StreamKind},
@@ -112,7 +112,10 @@ impl Lane {
                     self.said = None;
                     pause = MIN_PAUSE;
                     self.traffic.streams.inc();
+                    let since = Instant::now().into_std();
+                    self.report(Some(Link { since, url: url.clone() }));
                     let ended = self.feed(&url, frames, response).await;
+                    self.report(None);
                     self.traffic.streams.dec();
                     match ended {
                         Ended::Drained => return,
@@ -132,6 +135,13 @@ impl Lane {
             }
             self.pause(pause).await;
             pause = (pause * 2).min(MAX_PAUSE);
+        }
+    }
+
+    /// Publishes the state of the link. The stream that carries the heartbeats speaks for both.
+    fn report(&self, link: Option<Link>) {
+        if self.kind == StreamKind::Messages {
+            self.context.directory.set_link(self.peer, link);
         }
     }
 

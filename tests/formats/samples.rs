@@ -11,9 +11,9 @@ use metastore::{
         CheckpointLeases, Command, Compact, Condition, Delete, Deletion, Deletions, ExpireLeases,
         ForwardAnswer, ForwardBatch, ForwardRequest, ForwardResponse, Founder, FoundingHello,
         FoundingRecord, GrantLease, Identity, JoinRequest, JoinResponse, KeptChanges, KeyRecord,
-        LeaseRecord, LeaseRenewal, LeaseTime, LogPosition, Member, Members, Outcome, PromoteMember,
-        Put, Refused, RemoveMember, RenewLeases, RequestId, RevokeLease, SetAlarm, SetClientUrl,
-        SetPeerUrl, SnapshotFile, SnapshotHeader, StateReport, Tombstone, Unit,
+        LeaseRecord, LeaseRenewal, LeaseTime, LogPosition, Outcome, PromoteMember, Put, Refused,
+        RemoveMember, RenewLeases, RequestId, RevokeLease, SetAlarm, SetClientUrl, SetPeerUrl,
+        SnapshotFile, SnapshotHeader, StateReport, Tombstone, Unit,
         command::Op,
         etcdserverpb::{
             AlarmMember, AlarmType, Compare, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
@@ -36,7 +36,10 @@ use raft::eraftpb::{
     ConfChangeV2, ConfState, Entry, EntryType, HardState, Message, MessageType, Snapshot,
 };
 
-use super::users;
+use super::{
+    names::{self, members},
+    users,
+};
 
 type Reads = dyn Fn(&[u8]) -> Result<(), String>;
 
@@ -85,10 +88,10 @@ pub fn key(name: &str, bytes: impl Into<Vec<u8>>) -> Sample {
 }
 
 pub async fn samples() -> Vec<Sample> {
-    let ops = commands().into_iter().chain(users::commands());
+    let ops = commands().into_iter().chain(users::commands()).chain(names::commands());
     let mut all: Vec<Sample> = ops.map(|(name, op)| payload(name, op, None)).collect();
     all.push(payload("put of a user", Op::PutRequest(put_request()), Some(users::caller())));
-    all.extend(users::records());
+    all.extend(users::records().into_iter().chain([names::record()]));
     all.extend(records());
     all.extend(database_keys());
     all.extend(calls());
@@ -144,10 +147,18 @@ fn commands() -> Vec<(&'static str, Op)> {
         ("delete", Op::Delete(delete)),
         ("bind_incarnation", Op::BindIncarnation(BindIncarnation { id: 4, incarnation: 99 })),
         ("set_client_url", Op::SetClientUrl(SetClientUrl { id: 4, client_url: url() })),
-        ("set_peer_url", Op::SetPeerUrl(SetPeerUrl { id: 4, peer_url: url() })),
+        (
+            "set_peer_url",
+            Op::SetPeerUrl(SetPeerUrl { id: 4, peer_url: url(), more_peer_urls: Vec::new() }),
+        ),
         (
             "add_member",
-            Op::AddMember(AddMember { id: 4, peer_url: url(), promote_when_caught_up: true }),
+            Op::AddMember(AddMember {
+                id: 4,
+                peer_url: url(),
+                promote_when_caught_up: true,
+                more_peer_urls: Vec::new(),
+            }),
         ),
         ("promote_member", Op::PromoteMember(PromoteMember { id: 4 })),
         ("remove_member", Op::RemoveMember(RemoveMember { id: 4 })),
@@ -217,24 +228,6 @@ fn record() -> KeyRecord {
         sub: 6,
         changes: 7,
     }
-}
-
-fn members() -> Members {
-    let first = Member {
-        id: 1,
-        peer_url: "http://127.0.0.1:12379".to_owned(),
-        client_url: "http://127.0.0.1:12380".to_owned(),
-        incarnation: 99,
-        ..Member::default()
-    };
-    let second = Member {
-        id: 2,
-        peer_url: "http://127.0.0.1:22379".to_owned(),
-        learner: true,
-        promote_when_caught_up: true,
-        ..Member::default()
-    };
-    Members { cluster_id: 7, members: vec![first, second], removed_ids: vec![3, 400] }
 }
 
 fn founding() -> FoundingRecord {
@@ -434,7 +427,12 @@ fn outcomes() -> Vec<Sample> {
 }
 
 fn entry(kind: EntryType) -> Entry {
-    let add = AddMember { id: 4, peer_url: "http://d:1".to_owned(), promote_when_caught_up: true };
+    let add = AddMember {
+        id: 4,
+        peer_url: "http://d:1".to_owned(),
+        promote_when_caught_up: true,
+        more_peer_urls: Vec::new(),
+    };
     let command = Command { id: Some(id()), op: Some(Op::AddMember(add)), caller: None };
     let mut entry = Entry::default();
     entry.set_entry_type(kind);

@@ -49,6 +49,7 @@ pub fn config(id: u64, cluster: &[ClusterEntry], dir: &TempDir) -> Config {
         id,
         cluster: cluster.to_vec(),
         join: false,
+        etcd_member: None,
         host: "127.0.0.1".to_owned(),
         port: 1,
         data_dir: dir.path().to_owned(),

@@ -69,6 +69,7 @@ pub fn operation(step: &Step) -> Parsed<Option<Op>> {
             id: *id,
             peer_url: url.clone(),
             promote_when_caught_up: *promote,
+            more_peer_urls: Vec::new(),
         }),
         Step::Promote(id) => Op::PromoteMember(PromoteMember { id: *id }),
         Step::Remove(id) => Op::RemoveMember(RemoveMember { id: *id }),
@@ -78,7 +79,11 @@ pub fn operation(step: &Step) -> Parsed<Option<Op>> {
         Step::ClientUrl(id, url) => {
             Op::SetClientUrl(SetClientUrl { id: *id, client_url: url.clone() })
         }
-        Step::PeerUrl(id, url) => Op::SetPeerUrl(SetPeerUrl { id: *id, peer_url: url.clone() }),
+        Step::PeerUrl(id, url) => Op::SetPeerUrl(SetPeerUrl {
+            id: *id,
+            peer_url: url.clone(),
+            more_peer_urls: Vec::new(),
+        }),
         _ => return Ok(None),
     }))
 }

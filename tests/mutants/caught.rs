@@ -210,8 +210,12 @@ fn simulator_runs_until_a_seed_fails() {
 #[test]
 fn a_peer_that_lost_data_is_rejected() {
     let member = |id| Member { id, incarnation: 10 * id, ..Member::default() };
-    let members =
-        Members { cluster_id: 7, members: vec![member(1), member(2)], removed_ids: vec![] };
+    let members = Members {
+        cluster_id: 7,
+        members: vec![member(1), member(2)],
+        removed_ids: vec![],
+        ..Members::default()
+    };
     let identity = Identity { cluster_id: 7, member_id: 1, incarnation: 10 };
     let directory = Directory::new(identity, Arc::new(members));
     assert_eq!(directory.check(2, 20), Verdict::Known);

@@ -225,7 +225,8 @@ async fn process_messages() {
             Member { id, peer_url, incarnation: id, ..Member::default() }
         })
         .collect();
-    let members = Members { cluster_id: CLUSTER_ID, members, removed_ids: Vec::new() };
+    let members =
+        Members { cluster_id: CLUSTER_ID, members, removed_ids: Vec::new(), ..Members::default() };
     let peers: Vec<Peer> =
         (1..).zip(sockets).map(|(id, socket)| Peer::start(id, socket, members.clone())).collect();
     let outboxes: Vec<Outboxes> = peers.iter().map(Peer::outboxes).collect();

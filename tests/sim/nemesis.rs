@@ -267,7 +267,11 @@ impl World {
             let op = if self.sim.dice.permille(500) {
                 Op::SetClientUrl(SetClientUrl { id, client_url: format!("http://c{nonce}") })
             } else {
-                Op::SetPeerUrl(SetPeerUrl { id, peer_url: format!("http://p{nonce}") })
+                Op::SetPeerUrl(SetPeerUrl {
+                    id,
+                    peer_url: format!("http://p{nonce}"),
+                    more_peer_urls: Vec::new(),
+                })
             };
             self.begin(Change::Once, Work::Command(op, Asker::default()));
         } else if shrink {
@@ -303,6 +307,7 @@ impl World {
                 id,
                 peer_url: format!("http://m{id}"),
                 promote_when_caught_up,
+                more_peer_urls: Vec::new(),
             }),
             Change::Bind { id, .. } => {
                 Op::BindIncarnation(BindIncarnation { id, incarnation: incarnation(id) })

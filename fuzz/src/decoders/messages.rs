@@ -124,7 +124,12 @@ fn op(dice: &mut Dice) -> Op {
     match dice.below(4) {
         0 => {
             let peer_url = format!("http://h:{id}");
-            Op::AddMember(AddMember { id, peer_url, promote_when_caught_up: dice.percent(50) })
+            Op::AddMember(AddMember {
+                id,
+                peer_url,
+                promote_when_caught_up: dice.percent(50),
+                more_peer_urls: Vec::new(),
+            })
         }
         1 => Op::RemoveMember(RemoveMember { id: 1 + dice.below(4) }),
         _ => Op::Put(Put { key: "k".into(), value: "v".into(), ..Put::default() }),

@@ -83,7 +83,12 @@ pub fn full() -> Result<MemoryEngine, Fatal> {
         index += 1;
         machine.apply(&[entry(index, vec![op])])?;
     }
-    let add = AddMember { id: 4, peer_url: "http://h:4".to_owned(), promote_when_caught_up: true };
+    let add = AddMember {
+        id: 4,
+        peer_url: "http://h:4".to_owned(),
+        promote_when_caught_up: true,
+        more_peer_urls: Vec::new(),
+    };
     machine.apply(&[change(index + 1, Op::AddMember(add))])?;
     machine.flush()?;
     Ok(engine)

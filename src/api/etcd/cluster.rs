@@ -1,8 +1,12 @@
 //! The Cluster service: lists and changes the members of the cluster.
 //!
-//! Member ids are small numbers here. The server chooses the lowest number above all ids that were
-//! ever used. A new member always joins as a learner, whatever the client requested. Unless it was
-//! requested as a learner, it is promoted to a voter automatically once it has caught up.
+//! A new member's id is the lowest number above all that were ever used or, with etcd's command
+//! line, a hash. A new member always joins as a learner. Unless it was requested as one, it is listed
+//! as a voter, and is promoted automatically once it has caught up.
+
+mod reconfig;
+
+use std::time::UNIX_EPOCH;
 
 use tonic::{Request, Response, Status};
 
@@ -19,14 +23,14 @@ use crate::{
             MemberUpdateRequest, MemberUpdateResponse, ResponseHeader, cluster_server::Cluster,
         },
         outcome::Result as Is,
+        split_urls,
     },
 };
 
 /// Maximum number of attempts to add a member, in case concurrent additions take its id.
 const MAX_ATTEMPTS: usize = 8;
 
-/// Maximum number of permanent learners, which is etcd's default. Learners that will be promoted
-/// automatically do not count.
+/// Maximum number of permanent learners without `--max-learners`.
 const MAX_LEARNERS: usize = 1;
 
 impl Etcd {
@@ -66,21 +70,31 @@ impl Cluster for Etcd {
     ) -> Result<Response<MemberAddResponse>, Status> {
         let etcd = self.for_request(&request);
         let request = request.into_inner();
-        let peer_url = only_url(&request.peer_ur_ls)?;
+        let urls = peer_urls(&request.peer_ur_ls)?;
+        let own = self.handle().etcd_member();
+        etcd.confirm_admin().await?;
+        reconfig::check_add(self.handle(), request.is_learner)?;
         for _ in 0..MAX_ATTEMPTS {
             self.catch_up().await?;
             let members = self.handle().members();
-            if members.members.iter().any(|member| member.peer_url == peer_url) {
+            if members
+                .members
+                .iter()
+                .flat_map(proto::Member::peer_urls)
+                .any(|url| urls.contains(&url))
+            {
                 return Err(Error::PeerUrlExists.into());
             }
-            let learners =
-                members.members.iter().filter(|m| m.learner && !m.promote_when_caught_up);
-            if request.is_learner && learners.count() >= MAX_LEARNERS {
+            let learners = members.members.iter().filter(|member| member.stays_learner());
+            let max_learners = own.map_or(MAX_LEARNERS, |own| own.max_learners);
+            if request.is_learner && learners.count() >= max_learners {
                 return Err(Error::TooManyLearners.into());
             }
+            let (peer_url, more_peer_urls) = split_urls(&urls);
             let op = Op::AddMember(AddMember {
-                id: next_id(&members),
-                peer_url: peer_url.clone(),
+                id: if own.is_some() { hashed_id(&urls) } else { next_id(&members) },
+                peer_url,
+                more_peer_urls,
                 promote_when_caught_up: !request.is_learner,
             });
             match etcd.change_member(op, Error::MemberExists).await {
@@ -104,10 +118,17 @@ impl Cluster for Etcd {
         request: Request<MemberRemoveRequest>,
     ) -> Result<Response<MemberRemoveResponse>, Status> {
         let etcd = self.for_request(&request);
-        let op = Op::RemoveMember(RemoveMember { id: request.into_inner().id });
+        let id = request.into_inner().id;
+        etcd.confirm_admin().await?;
+        reconfig::check_remove(self.handle(), id)?;
+        let op = Op::RemoveMember(RemoveMember { id });
         etcd.change_member(op, Error::NotEnoughStarted).await?;
-        // The removed member may be this one, which cannot serve linearizable reads any more.
-        let members = list(&self.handle().members());
+        // A removed member cannot catch up any more. The removal has succeeded either way.
+        if id != self.handle().leadership().member_id {
+            let _stale_otherwise = self.catch_up().await;
+        }
+        let mut members = list(&self.handle().members());
+        members.retain(|member| member.id != id);
         Ok(Response::new(MemberRemoveResponse { header: self.cluster_header(), members }))
     }
 
@@ -117,8 +138,8 @@ impl Cluster for Etcd {
     ) -> Result<Response<MemberUpdateResponse>, Status> {
         let etcd = self.for_request(&request);
         let MemberUpdateRequest { id, peer_ur_ls } = request.into_inner();
-        let peer_url = only_url(&peer_ur_ls)?;
-        let op = Op::SetPeerUrl(SetPeerUrl { id, peer_url });
+        let (peer_url, more_peer_urls) = split_urls(&peer_urls(&peer_ur_ls)?);
+        let op = Op::SetPeerUrl(SetPeerUrl { id, peer_url, more_peer_urls });
         etcd.change_member(op, Error::PeerUrlExists).await?;
         let members = self.members_now().await?;
         Ok(Response::new(MemberUpdateResponse { header: self.cluster_header(), members }))
@@ -134,6 +155,10 @@ impl Cluster for Etcd {
             etcd.check_user()?;
         }
         let members = list(&self.handle().members());
+        // Clients would take an empty list for their new endpoints.
+        if members.is_empty() {
+            return Err(Error::NoLeader.into());
+        }
         Ok(Response::new(MemberListResponse { header: self.cluster_header(), members }))
     }
 
@@ -163,13 +188,13 @@ fn list(members: &Members) -> Vec<Member> {
 /// Converts a member to etcd's message. As in etcd, a member that never started has neither a name
 /// nor a client URL.
 fn describe(member: &proto::Member) -> Member {
-    let started = !member.client_url.is_empty();
+    let is_unnamed = member.name.is_empty() && !member.client_url.is_empty();
     Member {
         id: member.id,
-        name: if started { format!("metastore-{}", member.id) } else { String::new() },
-        peer_ur_ls: vec![member.peer_url.clone()],
-        client_ur_ls: if started { vec![member.client_url.clone()] } else { Vec::new() },
-        is_learner: member.learner,
+        name: if is_unnamed { format!("metastore-{}", member.id) } else { member.name.clone() },
+        peer_ur_ls: member.peer_urls(),
+        client_ur_ls: member.client_urls(),
+        is_learner: member.stays_learner(),
     }
 }
 
@@ -180,20 +205,15 @@ fn next_id(members: &Members) -> u64 {
     present.chain(removed).max().map_or(1, |last| last.saturating_add(1))
 }
 
-/// Returns the peer URL of a request. Members have exactly one here.
-fn only_url(urls: &[String]) -> Result<String, Status> {
-    match urls {
-        // As in etcd, the URL must include the port.
-        [url] if names_port(url) => {
-            config::normalize_url(url).map_err(|_| Error::BadMemberUrls.into())
-        }
-        _ => Err(Error::BadMemberUrls.into()),
-    }
+/// Returns a hash of the URLs and the time, so that a member that is added again gets another id.
+fn hashed_id(urls: &[String]) -> u64 {
+    let now = UNIX_EPOCH.elapsed().unwrap_or_default();
+    config::derive_member_id(urls, &now.as_nanos().to_string())
 }
 
-fn names_port(url: &str) -> bool {
-    let authority = url.split_once("://").map_or("", |(_, rest)| rest);
-    authority.rsplit_once(':').is_some_and(|(_, port)| !port.contains(']'))
+/// Returns the normalized peer URLs of a request.
+fn peer_urls(urls: &[String]) -> Result<Vec<String>, Error> {
+    config::member_urls(urls).map_err(|_| Error::BadMemberUrls)
 }
 
 #[cfg(test)]
@@ -208,22 +228,6 @@ mod tests {
         members.removed_ids = vec![2, 9];
         assert_eq!(next_id(&members), 10);
         assert_eq!(next_id(&Members::default()), 1);
-    }
-
-    #[test]
-    fn a_member_has_one_peer_url() {
-        let url = |text: &str| text.to_owned();
-        assert_eq!(only_url(&[url("http://A:1/")]).ok(), Some(url("http://a:1")));
-        for wrong in [
-            vec![],
-            vec![url("ftp://a:1")],
-            vec![url("http://a")],
-            vec![url("http://[::1]")],
-            vec![url("http://a:1"), url("http://b:1")],
-        ] {
-            let status = only_url(&wrong).expect_err("refused");
-            assert_eq!(status.message(), Error::BadMemberUrls.text());
-        }
     }
 
     #[test]

@@ -1,6 +1,8 @@
 //! The Maintenance service: alarms, status, hashes, defragmentation, snapshots and leadership
 //! transfer.
 
+mod downgrade;
+
 use std::time::Duration;
 
 use tonic::{Request, Response, Status};
@@ -23,8 +25,10 @@ use crate::{
     },
 };
 
+pub use downgrade::cluster_version;
+
 /// Version of etcd whose API clients can rely on. Some clients check it before they use a feature.
-pub const ETCD_VERSION: &str = "3.6.0";
+pub const ETCD_VERSION: &str = "3.7.1";
 
 /// Time that `Defragment` waits for the rewrite of the data, which continues afterwards.
 const DEFRAGMENT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -89,6 +93,7 @@ impl Maintenance for Etcd {
         let size = i64::try_from(size).unwrap_or(i64::MAX).max(1);
         let used = self.handle().state_used_bytes().await.and_then(|used| i64::try_from(used).ok());
         let status = self.handle().status();
+        let members = self.handle().members();
         let mut errors = Vec::new();
         if status.leader_id == 0 {
             errors.push(Error::NoLeader.text().to_owned());
@@ -107,10 +112,10 @@ impl Maintenance for Etcd {
             raft_applied_index: status.applied_index,
             errors,
             is_learner: status.learner,
-            storage_version: ETCD_VERSION.to_owned(),
+            storage_version: cluster_version(&members).to_owned(),
+            downgrade_info: Some(downgrade::info(&members)),
             db_size_quota: i64::try_from(self.shared.limits.quota_backend_bytes)
                 .unwrap_or(i64::MAX),
-            ..StatusResponse::default()
         }))
     }
 
@@ -191,10 +196,8 @@ impl Maintenance for Etcd {
 
     async fn downgrade(
         &self,
-        _request: Request<DowngradeRequest>,
+        request: Request<DowngradeRequest>,
     ) -> Result<Response<DowngradeResponse>, Status> {
-        Err(Status::unimplemented(
-            "etcdserver: there is no older version of this server to downgrade to",
-        ))
+        self.for_request(&request).change_version(request.into_inner()).await.map(Response::new)
     }
 }

@@ -38,7 +38,7 @@ use slog::Logger;
 use tokio::{runtime, sync::Semaphore};
 use tonic::{Code, Status, codegen::Service as _, service::Routes};
 
-pub use super::etcd::maintenance::ETCD_VERSION;
+pub use super::etcd::maintenance::{ETCD_VERSION, cluster_version};
 pub(super) use super::etcd::methods::{Duration, Method, Needs};
 use super::{
     Limits,

@@ -29,7 +29,7 @@ use tokio::{
 };
 use tonic::Status;
 
-use super::{Etcd, status::Error};
+use super::{Etcd, cluster_version, status::Error};
 use crate::{
     error::Rejected,
     machine::{BackupError, Exported, View},
@@ -53,7 +53,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 /// Disk space in bytes that writing a snapshot leaves free, because a node with a full disk stops.
 const RESERVED_BYTES: u64 = 64 << 20;
 
-/// Oldest version of etcd whose tools can restore the file.
+/// Oldest version of etcd whose tools can restore a file that names no version.
 const FILE_VERSION: &str = "3.4.0";
 
 type Chunk = Result<SnapshotResponse, Status>;
@@ -64,6 +64,8 @@ pub struct Chunks {
     chunks: mpsc::Receiver<Chunk>,
     /// Whether the last chunk or an error was received.
     ended: bool,
+    /// Version of etcd's storage that the file names, if any.
+    version: Option<String>,
 }
 
 impl Stream for Chunks {
@@ -73,7 +75,7 @@ impl Stream for Chunks {
         if self.ended {
             return Poll::Ready(None);
         }
-        let polled = self.chunks.poll_recv(cx).map(|chunk| {
+        let mut polled = self.chunks.poll_recv(cx).map(|chunk| {
             // An incomplete snapshot must end with an error, so that it does not look complete.
             chunk.unwrap_or_else(|| {
                 Err(Status::aborted("etcdserver: the snapshot was read too slowly; start again"))
@@ -81,6 +83,9 @@ impl Stream for Chunks {
         });
         if let Poll::Ready(chunk) = &polled {
             self.ended = !matches!(chunk, Ok(chunk) if chunk.blob.len() != size_of::<Hash>());
+        }
+        if let (Poll::Ready(Ok(chunk)), Some(version)) = (&mut polled, &self.version) {
+            chunk.version.clone_from(version);
         }
         polled.map(Some)
     }
@@ -120,7 +125,14 @@ impl Etcd {
         let is_abandoned = Arc::new(AtomicBool::new(false));
         let waiting = CancelOnDrop(Arc::clone(&is_abandoned));
         let scratch = self.handle().scratch_dir().to_path_buf();
-        let making = spawn_blocking(move || (make(&view, &scratch, &is_abandoned), turn));
+        // Without a version, every release of etcd starts from the file.
+        let version = self
+            .handle()
+            .etcd_member()
+            .map(|_| cluster_version(&self.handle().members()).to_owned());
+        let named = version.clone();
+        let making =
+            spawn_blocking(move || (make(&view, named.as_deref(), &scratch, &is_abandoned), turn));
         // When the runtime stops, it drops tasks that have not begun.
         let (made, turn) = making.await.map_err(|_| Error::Stopped)?;
         drop(waiting);
@@ -140,7 +152,7 @@ impl Etcd {
                 }
             }
         });
-        Ok(Chunks { chunks, ended: false })
+        Ok(Chunks { chunks, ended: false, version })
     }
 
     fn export_failed(&self, error: BackupError) -> Status {
@@ -165,6 +177,7 @@ impl Etcd {
 /// Writes the file. Fails when the client is gone or the disk is nearly full.
 fn make(
     view: &View<RocksEngine>,
+    version: Option<&str>,
     scratch: &Path,
     is_abandoned: &AtomicBool,
 ) -> Result<Exported, BackupError> {
@@ -172,7 +185,7 @@ fn make(
         let what = format!("create a file in {}", scratch.display());
         BackupError::File(bolt::Error::Io(what, cause))
     })?;
-    view.export(file, scratch, &mut |_| {
+    view.export_as(version, file, scratch, &mut |_| {
         if is_abandoned.load(Ordering::Relaxed) {
             return Err("the client disconnected".to_owned());
         }
@@ -277,7 +290,7 @@ mod tests {
         let bytes = CHUNK_BYTES + 4096;
         let (sender, chunks) = mpsc::channel(WAITING_CHUNKS);
         tokio::spawn(send(exported(bytes), sender, turn));
-        let chunks: Vec<_> = Chunks { chunks, ended: false }.collect().await;
+        let chunks: Vec<_> = Chunks { chunks, ended: false, version: None }.collect().await;
         let chunks: Vec<SnapshotResponse> =
             chunks.into_iter().map(|chunk| chunk.expect("a chunk")).collect();
         let lengths: Vec<_> = chunks.iter().map(|chunk| chunk.blob.len()).collect();
@@ -294,7 +307,7 @@ mod tests {
         let (turns, turn) = turn().await;
         let (sender, chunks) = mpsc::channel(WAITING_CHUNKS);
         tokio::spawn(send(exported(64 * CHUNK_BYTES), sender, turn));
-        let mut chunks = Chunks { chunks, ended: false };
+        let mut chunks = Chunks { chunks, ended: false, version: None };
         assert!(chunks.next().await.is_some_and(|chunk| chunk.is_ok()));
         drop(chunks);
         drop(turns.acquire().await.expect("the turn is free again"));
@@ -305,7 +318,7 @@ mod tests {
         let (sender, chunks) = mpsc::channel(1);
         sender.send(Ok(response(Bytes::from_static(&[0; 64]), 64))).await.expect("room");
         drop(sender);
-        let chunks: Vec<_> = Chunks { chunks, ended: false }.collect().await;
+        let chunks: Vec<_> = Chunks { chunks, ended: false, version: None }.collect().await;
         assert_eq!(chunks.len(), 2);
         assert!(chunks[1].is_err());
     }

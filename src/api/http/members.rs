@@ -38,6 +38,12 @@ struct MemberView<'a> {
     peer_url: &'a str,
     client_url: &'a str,
     learner: bool,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    name: &'a str,
+    #[serde(skip_serializing_if = "<[String]>::is_empty")]
+    more_peer_urls: &'a [String],
+    #[serde(skip_serializing_if = "<[String]>::is_empty")]
+    more_client_urls: &'a [String],
 }
 
 impl<'a> From<&'a Member> for MemberView<'a> {
@@ -47,6 +53,9 @@ impl<'a> From<&'a Member> for MemberView<'a> {
             peer_url: &member.peer_url,
             client_url: &member.client_url,
             learner: member.learner,
+            name: &member.name,
+            more_peer_urls: &member.more_peer_urls,
+            more_client_urls: &member.more_client_urls,
         }
     }
 }
@@ -129,7 +138,14 @@ pub(super) async fn set_peer_url(
     let body = api.bodies.read(head, body, MAX_BODY_BYTES).await?;
     let NewPeerUrl { peer_url } = from_json(&body.bytes, "{\"peer_url\":\"http://host:port\"}")?;
     let peer_url = normalized(&peer_url)?;
-    changed(api.submit_as_admin(Op::SetPeerUrl(SetPeerUrl { id, peer_url })).await?)?;
+    changed(
+        api.submit_as_admin(Op::SetPeerUrl(SetPeerUrl {
+            id,
+            peer_url,
+            more_peer_urls: Vec::new(),
+        }))
+        .await?,
+    )?;
     Ok(bodiless(StatusCode::NO_CONTENT))
 }
 
@@ -163,6 +179,7 @@ async fn submit_new(api: &Api, new: NewMember) -> Result<Member, Refusal> {
         id: new.id,
         peer_url: normalized(&new.peer_url)?,
         promote_when_caught_up: !new.learner,
+        more_peer_urls: Vec::new(),
     };
     changed(api.submit_as_admin(Op::AddMember(add)).await?)
 }

@@ -26,7 +26,7 @@ use super::{
     target::decode,
 };
 use crate::{
-    api::etcd::{ETCD_VERSION, status},
+    api::etcd::{ETCD_VERSION, cluster_version, status},
     error::Rejected,
     metrics::max_open_files,
     proto::etcdserverpb::{AlarmMember, AlarmType},
@@ -258,14 +258,16 @@ impl Query {
 
 fn version(api: &Api) -> Response {
     #[derive(Serialize)]
-    struct Version {
+    struct Version<'a> {
         etcdserver: &'static str,
-        etcdcluster: &'static str,
-        storage: &'static str,
+        etcdcluster: &'a str,
+        storage: &'a str,
     }
     let has_joined = api.handle.leadership().cluster_id != 0;
-    let etcdcluster = if has_joined { ETCD_VERSION } else { "not_decided" };
-    json(StatusCode::OK, &Version { etcdserver: ETCD_VERSION, etcdcluster, storage: ETCD_VERSION })
+    let members = api.handle.members();
+    let storage = cluster_version(&members);
+    let etcdcluster = if has_joined { storage } else { "not_decided" };
+    json(StatusCode::OK, &Version { etcdserver: ETCD_VERSION, etcdcluster, storage })
 }
 
 async fn health(api: &Api, query: &Query) -> Response {

@@ -10,7 +10,7 @@ use tokio::time::timeout;
 
 use super::{Api, operations::text};
 use crate::{
-    api::etcd::ETCD_VERSION,
+    api::etcd::{ETCD_VERSION, cluster_version},
     metrics::{self, DatabaseSample, EtcdSample, Sample},
     proto::etcdserverpb::RangeRequest,
 };
@@ -69,7 +69,7 @@ pub(super) async fn answer_as_etcd(api: &Api, headers: &HeaderMap) -> Response {
     let view = api.handle.examine().ok();
     let etcd = EtcdSample {
         server_version: ETCD_VERSION.to_owned(),
-        cluster_version: ETCD_VERSION.to_owned(),
+        cluster_version: cluster_version(&api.handle.members()).to_owned(),
         compacted: view.and_then(|view| view.compacted().map_err(|fatal| api.fail(fatal)).ok()),
         used_bytes: api.handle.state_used_bytes().await,
     };

@@ -29,7 +29,6 @@ use crate::{
 use flags::{Effect, FLAGS};
 use given::{Given, SYNTAX};
 use logs::Log;
-use members::Membership;
 
 /// Name of a program that takes etcd's flags.
 const PROGRAM: &str = "etcd";
@@ -96,14 +95,8 @@ impl EtcdArgs {
 }
 
 fn config(given: &mut Given) -> Result<Config, Fatal> {
-    let membership = Membership::of(given, &options::data_dir(given))?;
-    let config = options::config(given, &membership)?;
-    let Membership::Joiner(joiner) = membership else { return Ok(config) };
-    let (id, list) = joiner.find(&config)?;
-    let warnings = std::mem::take(&mut given.warnings);
-    let mut config = options::config(given, &Membership::Founder(id, list))?;
-    given.warnings = warnings;
-    config.join = true;
+    let mut config = options::config(given)?;
+    members::identify(given, &mut config)?;
     Ok(config)
 }
 

@@ -2,7 +2,7 @@
 
 use std::{ffi::OsString, path::PathBuf};
 
-use super::{flags::CLIENT_ALLOWED_CN, given::Given, listeners, logs, members::Membership};
+use super::{flags::CLIENT_ALLOWED_CN, given::Given, listeners, logs};
 use crate::{
     cli::{Refusal, Settings},
     config::{
@@ -73,17 +73,9 @@ pub(super) fn data_dir(given: &Given) -> PathBuf {
 }
 
 /// Returns the configuration for these flags. Adds warnings to them.
-pub(super) fn config(given: &mut Given, membership: &Membership) -> Result<Config, Fatal> {
+pub(super) fn config(given: &mut Given) -> Result<Config, Fatal> {
     let mut line = Line(vec!["metastore".into()]);
     line.add("data-dir", data_dir(given));
-    match membership {
-        Membership::Stored(id) => line.add("id", id.to_string()),
-        Membership::Founder(id, list) => {
-            line.add("id", id.to_string());
-            line.add("cluster", list);
-        }
-        Membership::Joiner(joiner) => line.add("cluster", &joiner.own_url),
-    }
     let listeners = listeners::read(given)?;
     let has_client_tls = listeners::has_client_tls(&listeners);
     if has_client_tls {
@@ -108,10 +100,7 @@ pub(super) fn config(given: &mut Given, membership: &Membership) -> Result<Confi
         }
     })?;
     settings.cli.node.addresses.listeners = listeners;
-    let mut config = settings.cli.node.into_config()?;
-    if !config.has_data() {
-        given.refuse_discovery()?;
-    }
+    let mut config = settings.cli.node.into_config_for_any_member()?;
     if has_client_tls {
         config.tls.client.allowed_common_names = parse_names(given.value(CLIENT_ALLOWED_CN.name));
         config.tls.check()?;

@@ -1,8 +1,8 @@
 //! Summary of a snapshot file, made by reading all of it.
 
 use super::{
-    ALARM, AUTH, AUTH_ENABLED, BackupError, Check, FINISHED_COMPACTION, KEY, LEASE, META, Progress,
-    SCHEDULED_COMPACTION, record,
+    ALARM, AUTH, AUTH_ENABLED, BackupError, CONSISTENT_INDEX, Check, FINISHED_COMPACTION, KEY,
+    LEASE, META, Progress, SCHEDULED_COMPACTION, STORAGE_VERSION, record,
 };
 use crate::storage::bolt::Reader;
 
@@ -27,6 +27,10 @@ pub struct Contents {
     pub is_auth_enabled: bool,
     /// Size of the database pages in bytes.
     pub size_bytes: u64,
+    /// Index of the last log entry that the saved member had applied.
+    pub applied_index: u64,
+    /// Version of etcd's storage, if the file names one.
+    pub version: Option<String>,
 }
 
 impl Contents {
@@ -77,6 +81,10 @@ impl Contents {
         } else if bucket == META && (key == SCHEDULED_COMPACTION || key == FINISHED_COMPACTION) {
             let revision = record::revision(value).ok_or_else(|| damaged("is not a revision"))?;
             self.compacted = self.compacted.max(revision);
+        } else if bucket == META && key == CONSISTENT_INDEX {
+            self.applied_index = value.try_into().map_or(0, u64::from_be_bytes);
+        } else if bucket == META && key == STORAGE_VERSION {
+            self.version = Some(value.escape_ascii().to_string());
         } else if bucket == AUTH && key == AUTH_ENABLED {
             self.is_auth_enabled = value.iter().any(|&byte| byte != 0);
         } else if bucket == LEASE {

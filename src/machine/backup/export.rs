@@ -7,8 +7,8 @@ use prost::Message;
 
 use super::{
     AUTH, AUTH_ENABLED, AUTH_REVISION, BackupError, CONSISTENT_INDEX, Check, EMPTY_BUCKETS,
-    FINISHED_COMPACTION, KEY, LEASE, META, Progress, ROLES, SCHEDULED_COMPACTION, USERS, record,
-    scratch_failed,
+    FINISHED_COMPACTION, KEY, LEASE, META, Progress, ROLES, SCHEDULED_COMPACTION, STORAGE_VERSION,
+    USERS, record, scratch_failed,
 };
 use crate::{
     error::Fatal,
@@ -35,6 +35,7 @@ pub struct Exported {
 /// does not fit into memory is sorted in unlinked files in the directory `scratch`.
 pub(in crate::machine) fn export<R: Reader>(
     reader: &R,
+    version: Option<&str>,
     file: File,
     scratch: &Path,
     check: Check<'_>,
@@ -49,6 +50,9 @@ pub(in crate::machine) fn export<R: Reader>(
     export.changes(applied.compacted, applied.revision)?;
     export.leases()?;
     export.meta(applied)?;
+    if let Some(version) = version {
+        export.put(STORAGE_VERSION, version.as_bytes())?;
+    }
     for name in EMPTY_BUCKETS {
         export.writer.bucket(name)?;
     }

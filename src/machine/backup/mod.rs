@@ -50,6 +50,9 @@ const FINISHED_COMPACTION: &[u8] = b"finishedCompactRev";
 /// Key in `meta`: the index of the last applied log entry.
 const CONSISTENT_INDEX: &[u8] = b"consistent_index";
 
+/// Key in `meta`: the version of etcd's storage. From 3.6 on, etcd refuses one above its own.
+const STORAGE_VERSION: &[u8] = b"storageVersion";
+
 /// Key in `auth`: whether authentication is enabled, one byte.
 const AUTH_ENABLED: &[u8] = b"authEnabled";
 

@@ -125,6 +125,7 @@ impl<'a, E: Engine> Step<'a, E> {
                 if entry.get_data().is_empty() && entry.get_context().is_empty() => {}
             EntryType::EntryConfChange | EntryType::EntryConfChangeV2 => {
                 let command = command::decode_command(entry.get_context()).map_err(at_entry)?;
+                self.version = self.version.max(command::version_of(&command));
                 let (outcome, change) = self.conf_change(&command);
                 applied.outcomes.push(self.answered(&command, outcome));
                 applied.conf_change = change;
@@ -200,6 +201,8 @@ impl<'a, E: Engine> Step<'a, E> {
             Some(Op::GrantToken(grant)) => return self.grant_token(grant),
             Some(Op::BindIncarnation(bind)) => members::bind_incarnation(self.members(), bind),
             Some(Op::SetClientUrl(set)) => members::set_client_url(self.members(), set),
+            Some(Op::PublishMember(publish)) => members::publish(self.members(), publish),
+            Some(Op::SetDowngrade(set)) => members::set_downgrade(self.members(), set),
             Some(Op::SetPeerUrl(set)) => members::set_peer_url(self.members(), set),
             Some(Op::AddMember(_) | Op::PromoteMember(_) | Op::RemoveMember(_)) | None => {
                 members::conflict("a configuration change needs a log entry of its own")

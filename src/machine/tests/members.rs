@@ -13,7 +13,12 @@ use super::{founding, result, url};
 
 /// Returns three founding voters and learner 4, which has not started.
 fn with_learner() -> Members {
-    let learner = AddMember { id: 4, peer_url: url(4), promote_when_caught_up: true };
+    let learner = AddMember {
+        id: 4,
+        peer_url: url(4),
+        promote_when_caught_up: true,
+        more_peer_urls: Vec::new(),
+    };
     changed(members::add(&founding_members(&founding()), &learner)).1
 }
 
@@ -42,7 +47,10 @@ fn not_found((outcome, after): Decision) -> u64 {
 
 fn adding(members: &Members, id: u64, peer_url: &str) -> Decision {
     let peer_url = peer_url.to_owned();
-    members::add(members, &AddMember { id, peer_url, promote_when_caught_up: false })
+    members::add(
+        members,
+        &AddMember { id, peer_url, promote_when_caught_up: false, more_peer_urls: Vec::new() },
+    )
 }
 
 fn binding(members: &Members, id: u64, incarnation: u64) -> Decision {
@@ -180,8 +188,12 @@ fn urls_are_set_for_known_members_and_peer_urls_stay_unique() {
     assert_eq!(member(&after, 2), Some(&set));
     assert_eq!(unchanged(client(2, "")), members.members[1]);
 
-    let peer =
-        |id: u64, url: String| members::set_peer_url(&members, &SetPeerUrl { id, peer_url: url });
+    let peer = |id: u64, url: String| {
+        members::set_peer_url(
+            &members,
+            &SetPeerUrl { id, peer_url: url, more_peer_urls: Vec::new() },
+        )
+    };
     assert_eq!(not_found(peer(8, url(8))), 8);
     assert_eq!(unchanged(peer(2, url(2))), members.members[1]);
     assert!(conflict(peer(2, url(4))).contains("in use by member 4"));

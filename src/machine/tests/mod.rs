@@ -66,7 +66,12 @@ fn delete(key: &[u8]) -> Op {
 }
 
 fn add(id: u64) -> Op {
-    Op::AddMember(AddMember { id, peer_url: url(id), promote_when_caught_up: false })
+    Op::AddMember(AddMember {
+        id,
+        peer_url: url(id),
+        promote_when_caught_up: false,
+        more_peer_urls: Vec::new(),
+    })
 }
 
 fn normal(index: u64, ops: Vec<Op>) -> Entry {

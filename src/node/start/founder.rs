@@ -2,7 +2,10 @@
 
 use std::{
     collections::BTreeSet,
-    sync::atomic::{AtomicBool, Ordering},
+    sync::{
+        OnceLock,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
 use parking_lot::Mutex;
@@ -11,7 +14,7 @@ use super::bootstrap::{Bootstrap, Heard, Step};
 use crate::{
     config::Config,
     error::Fatal,
-    proto::{FoundingHello, FoundingRecord},
+    proto::{FoundingHello, FoundingRecord, Members},
     raftlog::{Agreement, Recovered},
     storage::rocks::RocksEngine,
 };
@@ -28,6 +31,8 @@ pub(in crate::node) struct Founder {
     // A lock because peers ask while the forming task continues. Held during disk writes, so that
     // no peer learns of a change that a crash could undo.
     founding: Mutex<Bootstrap>,
+    /// Initial members, in a bootstrap by a majority.
+    announced: OnceLock<Members>,
 }
 
 impl Founder {
@@ -44,7 +49,13 @@ impl Founder {
         let agreement = Agreement::read(&raft, incarnation, recovered)?;
         let founding = Mutex::new(Bootstrap::new(config.id, config.cluster.clone(), agreement));
         let joins = config.join || recovered.identity.is_some();
-        Ok(Self { raft, joins, has_asked: AtomicBool::new(false), founding })
+        Ok(Self {
+            raft,
+            joins,
+            has_asked: AtomicBool::new(false),
+            founding,
+            announced: OnceLock::new(),
+        })
     }
 
     pub fn incarnation(&self) -> u64 {
@@ -52,7 +63,12 @@ impl Founder {
     }
 
     pub fn hello(&self) -> FoundingHello {
-        self.founding.lock().hello()
+        FoundingHello { members: self.announced.get().cloned(), ..self.founding.lock().hello() }
+    }
+
+    /// Reports these initial members to the other founders from now on.
+    pub fn announce(&self, founders: Members) {
+        let _first_counts = self.announced.set(founders);
     }
 
     pub fn list(&self) -> FoundingRecord {

@@ -13,7 +13,7 @@ const ROUTES: &str = "/proc/net/route";
 /// Returns the address at which other machines most likely reach this one: an address of the
 /// interface with the default route, or else of any other interface except loopback. IPv4 is
 /// preferred, because a listener on all IPv6 addresses also accepts IPv4.
-pub(in crate::node) fn main_address(takes_ipv6: bool) -> Option<IpAddr> {
+pub fn main_address(takes_ipv6: bool) -> Option<IpAddr> {
     let default = fs::read_to_string(ROUTES).ok().and_then(|routes| default_interface(&routes));
     choose(addresses(), default.as_deref(), takes_ipv6)
 }

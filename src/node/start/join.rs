@@ -6,7 +6,10 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use futures_util::future::join_all;
 use tokio::time::sleep;
 
-use super::bootstrap::{self, Heard, Step};
+use super::{
+    bootstrap::{self, Heard, Step},
+    majority::already_bootstrapped,
+};
 use crate::{
     error::Fatal,
     machine::{self, StateMachine},
@@ -28,7 +31,10 @@ impl Parts {
         let joined = if self.config.join {
             Some(self.join().await?)
         } else {
-            self.found().await?;
+            match self.config.etcd_member.as_ref().and_then(|own| own.founders.as_ref()) {
+                Some(founders) => self.found_by_majority(founders).await?,
+                None => self.found().await?,
+            }
             None
         };
         let recovered = Recovered::read(&self.raft)?;
@@ -178,6 +184,9 @@ impl Parts {
                         self.store_joining(members.cluster_id)?;
                         return Ok(members);
                     }
+                    Refusal::Bound if self.config.etcd_member.is_some() => {
+                        return Err(already_bootstrapped(id));
+                    }
                     Refusal::Bound => return Err(bootstrap::bound_elsewhere(id)),
                     Refusal::Removed => return Err(bootstrap::removed_before(id)),
                     Refusal::UnknownMember => self.wait_for(&format!(
@@ -244,7 +253,7 @@ impl Parts {
         Ok(())
     }
 
-    fn identity(&self, cluster_id: u64) -> Identity {
+    pub(super) fn identity(&self, cluster_id: u64) -> Identity {
         Identity { cluster_id, member_id: self.config.id, incarnation: self.founder.incarnation() }
     }
 

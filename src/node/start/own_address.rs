@@ -191,6 +191,10 @@ impl Parts {
             machine::member(&members, id).map(|member| member.peer_url.clone())
         };
         let Some(url) = running.directory.own_url() else { return };
+        // With etcd's command line, the URL came from the members, which may know more of them.
+        if self.config.etcd_member.is_some() && url != self.config.peer_url() {
+            return;
+        }
         let was = present();
         // A member that has just joined receives the members from the others.
         if was.is_none() || was.as_ref() == Some(&url) {
@@ -201,7 +205,11 @@ impl Parts {
             "this member's URL has changed to {url}; announcing it to the others"
         );
         while present().is_some_and(|present| present != url) {
-            let op = Op::SetPeerUrl(SetPeerUrl { id, peer_url: url.clone() });
+            let op = Op::SetPeerUrl(SetPeerUrl {
+                id,
+                peer_url: url.clone(),
+                more_peer_urls: Vec::new(),
+            });
             match self.handle.submit(op).await.map(|outcome| outcome.result) {
                 Ok(Some(outcome::Result::Member(_))) => break,
                 Ok(Some(outcome::Result::Conflict(why))) => {
@@ -267,6 +275,10 @@ impl Parts {
 
     /// Logs the start command of each member that was added and has not started yet.
     async fn tell_newcomers(&self, running: &Running) {
+        // etcdctl prints the settings for etcd's command line.
+        if self.config.etcd_member.is_some() {
+            return;
+        }
         let mut follow = running.directory.subscribe();
         let mut told = std::collections::BTreeSet::new();
         loop {

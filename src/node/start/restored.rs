@@ -8,9 +8,9 @@ use std::{
 use crate::{
     error::Fatal,
     machine::{self, StateMachine},
-    node::data_dir::DataDir,
-    proto::{Founder, FoundingRecord, Identity},
-    raftlog::{self, FOUNDING_POSITION},
+    node::{data_dir::DataDir, etcd_member::store_member_id},
+    proto::{Founder, FoundingRecord, Identity, Members},
+    raftlog::{self, FOUNDING_POSITION, Recovered},
     storage::rocks::{RocksEngine, create_directory, sync_directory},
 };
 
@@ -28,33 +28,84 @@ pub fn found_restored<T, E: From<Fatal>>(
     peer_url: &str,
     fill: impl FnOnce(&RocksEngine) -> Result<T, E>,
 ) -> Result<(Identity, T), E> {
+    create_complete(root, |dir| {
+        let data_dir = DataDir::open(dir.to_owned())?;
+        let raft = data_dir.open_raft()?;
+        let incarnation = rand::random_range(1..u64::MAX);
+        raftlog::store_incarnation(&raft, incarnation)?;
+        let founder = Founder { id, peer_url: peer_url.to_owned(), incarnation };
+        let record = FoundingRecord { founders: vec![founder] };
+        raftlog::store_prepared(&raft, &record)?;
+
+        let name = raftlog::state_dir(FOUNDING_POSITION.index);
+        let engine = data_dir.create_state(&name)?;
+        let filled = fill(&engine)?;
+        StateMachine::bootstrap(&engine, &record)?;
+        drop(engine);
+        let cluster_id = machine::cluster_id(&record);
+        let identity = Identity { cluster_id, member_id: id, incarnation };
+        raftlog::found(&raft, &identity, &name)?;
+        Ok((identity, filled))
+    })
+}
+
+/// Has `make` fill a directory beside `root`, and moves that to `root` once it is complete.
+///
+/// # Errors
+/// As [`found_restored`].
+pub fn create_complete<T, E: From<Fatal>>(
+    root: &Path,
+    make: impl FnOnce(&Path) -> Result<T, E>,
+) -> Result<T, E> {
+    // Drops a trailing slash.
+    let root = root.components().as_path();
     if root.try_exists().map_err(|e| unusable(root, e))? {
         let what = format!("the data directory {} exists already", root.display());
-        return Err(Fatal::new(what, "name another --data-dir or --id, or move it away").into());
+        return Err(Fatal::new(what, "name another --data-dir, or move it away").into());
     }
     let mut name = root.as_os_str().to_owned();
     name.push(".restoring");
     let making = PartialDir::begin(PathBuf::from(name))?;
+    let made = make(&making.dir)?;
+    making.finish(root)?;
+    Ok(made)
+}
 
-    let data_dir = DataDir::open(making.dir.clone())?;
+/// Makes `dir` the data directory of the member `id` among these founders, for etcd's command line.
+/// `fill` writes the data to its state database. Replaces the result of an earlier call, unless that
+/// member has taken part in its cluster since.
+///
+/// # Errors
+/// When it has, when the disk fails, and any error of `fill`.
+pub fn found_imported<T>(
+    dir: &Path,
+    id: u64,
+    founders: &Members,
+    fill: impl FnOnce(&RocksEngine) -> Result<T, Fatal>,
+) -> Result<T, Fatal> {
+    let data_dir = DataDir::open(dir.to_owned())?;
     let raft = data_dir.open_raft()?;
-    let incarnation = rand::random_range(1..u64::MAX);
-    raftlog::store_incarnation(&raft, incarnation)?;
-    let founder = Founder { id, peer_url: peer_url.to_owned(), incarnation };
-    let record = FoundingRecord { founders: vec![founder] };
-    raftlog::store_prepared(&raft, &record)?;
-
+    // The watermark appears with the first election, and outlasts damage to the database.
+    if Recovered::read(&raft)?.hard_state.term > FOUNDING_POSITION.term
+        || data_dir.watermark().exists()
+    {
+        return Err(Fatal::new(
+            format!("{} holds data of metastore, and restored data in `member`", dir.display()),
+            "move `member` away to keep the former, or everything else to start from the latter",
+        ));
+    }
+    data_dir.sweep(None)?;
     let name = raftlog::state_dir(FOUNDING_POSITION.index);
     let engine = data_dir.create_state(&name)?;
     let filled = fill(&engine)?;
-    StateMachine::bootstrap(&engine, &record)?;
+    let data = StateMachine::open(engine.clone())?.view().hash()?;
+    let founders = machine::with_origin(founders.clone(), &data.hash);
+    machine::store_founders(&engine, &founders, FOUNDING_POSITION)?;
     drop(engine);
-    let cluster_id = machine::cluster_id(&record);
-    let identity = Identity { cluster_id, member_id: id, incarnation };
-    raftlog::found(&raft, &identity, &name)?;
-    drop(raft);
-    making.finish(root)?;
-    Ok((identity, filled))
+    let (cluster_id, incarnation) = (founders.cluster_id, rand::random_range(1..u64::MAX));
+    raftlog::found(&raft, &Identity { cluster_id, member_id: id, incarnation }, &name)?;
+    store_member_id(dir, id)?;
+    Ok(filled)
 }
 
 /// Directory under construction, deleted on drop unless it is finished.
@@ -109,7 +160,6 @@ fn unusable(dir: &Path, cause: std::io::Error) -> Fatal {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raftlog::Recovered;
 
     #[test]
     fn a_failed_restore_leaves_no_files() {

@@ -73,7 +73,7 @@ fn members(of: &[(u64, &str)], removed_ids: &[u64]) -> Arc<Members> {
         ..Member::default()
     });
     let (members, removed_ids) = (members.collect(), removed_ids.to_vec());
-    Arc::new(Members { cluster_id: CLUSTER_ID, members, removed_ids })
+    Arc::new(Members { cluster_id: CLUSTER_ID, members, removed_ids, ..Members::default() })
 }
 
 fn heartbeat(from: u64, to: u64, commit: u64) -> Message {

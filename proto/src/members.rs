@@ -1,0 +1,30 @@
+//! Lists of a member's URLs. The first URL of each list has a field of its own, which members of
+//! every version read.
+
+use crate::Member;
+
+/// Splits a list of URLs into the first one, which is empty if there is none, and the others.
+pub fn split_urls(urls: &[String]) -> (String, Vec<String>) {
+    urls.split_first().map(|(first, more)| (first.clone(), more.to_vec())).unwrap_or_default()
+}
+
+fn join_urls(first: &String, more: &[String]) -> Vec<String> {
+    [first].into_iter().chain(more).filter(|url| !url.is_empty()).cloned().collect()
+}
+
+impl Member {
+    /// Returns all URLs at which other members reach this one.
+    pub fn peer_urls(&self) -> Vec<String> {
+        join_urls(&self.peer_url, &self.more_peer_urls)
+    }
+
+    /// Returns all URLs at which clients reach this member; none before its first start.
+    pub fn client_urls(&self) -> Vec<String> {
+        join_urls(&self.client_url, &self.more_client_urls)
+    }
+
+    /// Returns whether this member is a learner until an operator promotes it.
+    pub fn stays_learner(&self) -> bool {
+        self.learner && !self.promote_when_caught_up
+    }
+}

@@ -1,0 +1,141 @@
+//! Tasks of a member with etcd's command line: it publishes its name and client URLs, and writes
+//! the log lines that scripts for etcd wait for.
+
+use std::{fs, io, io::Write as _, path::Path, time::Duration};
+
+use tempfile::NamedTempFile;
+use tokio::time::{sleep, timeout};
+
+use super::{
+    Handle, Parts,
+    handle::{Phase, Running},
+    start::majority::already_bootstrapped,
+};
+use crate::{
+    config::EtcdMember,
+    error::Fatal,
+    machine,
+    proto::{BindIncarnation, Identity, PublishMember, command::Op},
+    storage::rocks::sync_directory,
+};
+
+/// File with the member's id in hexadecimal, because neither the flags nor the path contain it.
+const ID_FILE: &str = "member-id";
+
+/// Pause between attempts to publish.
+const PAUSE: Duration = Duration::from_millis(200);
+
+/// Returns the id of the member in a data directory, once the member needs no flags to find its
+/// cluster.
+///
+/// # Errors
+/// When the file cannot be read or is damaged.
+pub fn stored_member_id(dir: &Path) -> Result<Option<u64>, Fatal> {
+    let path = dir.join(ID_FILE);
+    match fs::read_to_string(&path) {
+        Ok(text) => match u64::from_str_radix(text.trim(), 16) {
+            Ok(id) if id != 0 => Ok(Some(id)),
+            _ => Err(Fatal::corrupt(format!("{} holds no member id", path.display()))),
+        },
+        Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(cause) => Err(Fatal::storage(format!("read {}", path.display()), cause)),
+    }
+}
+
+/// Stores the id of the member in a data directory, atomically and durably.
+pub(super) fn store_member_id(dir: &Path, id: u64) -> Result<(), Fatal> {
+    if stored_member_id(dir)? == Some(id) {
+        return Ok(());
+    }
+    let path = dir.join(ID_FILE);
+    let written = NamedTempFile::new_in(dir).and_then(|mut file| {
+        writeln!(file, "{id:x}")?;
+        file.as_file().sync_all()?;
+        Ok(file.persist(&path)?)
+    });
+    written.map_err(|cause| Fatal::storage(format!("write {}", path.display()), cause))?;
+    sync_directory(dir)
+}
+
+impl Handle {
+    /// Returns the settings of etcd's command line, if this member was started with it.
+    pub fn etcd_member(&self) -> Option<&EtcdMember> {
+        self.shared.etcd_member.as_ref()
+    }
+
+    /// Returns for how long this member has been connected to a peer, or `None` if it is not.
+    pub fn connected_for(&self, peer: u64) -> Option<Duration> {
+        let Phase::Running(running) = &*self.shared.phase.borrow() else { return None };
+        running.directory.connected_for(peer)
+    }
+}
+
+impl Parts {
+    /// Publishes this member, and logs its readiness.
+    pub(super) async fn announce_as_etcd(&self, running: &Running, own: &EtcdMember) {
+        let (published, is_published) = tokio::sync::oneshot::channel();
+        let publishing = async {
+            match self.publish(running, own).await {
+                Ok(()) => published.send(()).unwrap_or_default(),
+                Err(fatal) => self.handle.fail(fatal),
+            }
+        };
+        let ready = async {
+            self.await_readiness(running).await;
+            // Scripts expect a ready member to be listed with its name. That has to wait, however,
+            // while a member of an older version is in the cluster.
+            let waited = timeout(self.config.request_timeout, is_published).await;
+            if !matches!(waited, Ok(Err(_))) {
+                self.log_readiness();
+            }
+        };
+        tokio::join!(publishing, ready);
+    }
+
+    /// Has this member's incarnation, name and client URLs replicated.
+    async fn publish(&self, running: &Running, own: &EtcdMember) -> Result<(), Fatal> {
+        let Identity { member_id: id, incarnation, .. } = running.identity;
+        let mut follow = running.directory.subscribe();
+        // A member that has just joined needs its flags until it has received the members.
+        while machine::member(&running.directory.applied(), id).is_none() {
+            let _either = timeout(PAUSE, follow.changed()).await;
+        }
+        store_member_id(&own.dir, id)?;
+        loop {
+            // The stored members may be older than an earlier start's name or URLs.
+            if self.handle.catch_up().await.is_err() {
+                sleep(PAUSE).await;
+                continue;
+            }
+            let members = running.directory.applied();
+            let Some(listed) = machine::member(&members, id) else { return Ok(()) };
+            let op = if listed.incarnation == 0 {
+                Op::BindIncarnation(BindIncarnation { id, incarnation })
+            } else if listed.incarnation != incarnation {
+                return Err(already_bootstrapped(id));
+            } else if listed.name != own.name || listed.client_urls() != own.client_urls {
+                let (name, client_urls) = (own.name.clone(), own.client_urls.clone());
+                Op::PublishMember(PublishMember { id, name, client_urls })
+            } else {
+                slog::info!(self.logger, "published local member to cluster through raft";
+                    "local-member-id" => format!("{id:x}"),
+                    "cluster-id" => format!("{:x}", members.cluster_id));
+                return Ok(());
+            };
+            if let Err(why) = self.handle.submit(op).await {
+                slog::debug!(self.logger, "cannot publish this member yet: {why}");
+                sleep(PAUSE).await;
+            }
+        }
+    }
+
+    /// Logs that this member was removed from its cluster.
+    pub(super) fn log_removal(&self) {
+        slog::info!(self.logger, "removed from the cluster");
+        if self.config.etcd_member.is_some() {
+            slog::warn!(self.logger, "server error";
+                "error" => "the member has been permanently removed from the cluster");
+            slog::warn!(self.logger, "data-dir used by this member must be removed");
+        }
+    }
+}

@@ -1,0 +1,193 @@
+//! Imports a data directory of etcd, with its data, its members and their ids.
+
+mod wal;
+
+use std::{
+    fs::{self, File},
+    path::{Path, PathBuf},
+};
+
+use rustix::fs::{FlockOperation, flock};
+use serde::Deserialize;
+
+use super::{Report, contents, failed, import};
+use crate::{
+    config::{check_path, member_urls},
+    error::Fatal,
+    machine::{self, Imported, Revisions},
+    node,
+    proto::{Member, Members, split_urls},
+    storage::{
+        bolt::{Pair, Reader},
+        rocks::sync_directory,
+    },
+};
+
+use wal::Wal;
+
+/// Remedy for files that etcd did not close. etcd 3.4 stores its log position only with a key.
+const STOP_CLEANLY: &str = "start etcd on it, put any key, stop it with SIGTERM, and import again";
+
+/// Options of `snapshot import`.
+#[derive(Debug, Clone)]
+pub struct Import {
+    /// Data directory of a stopped etcd. It is only read.
+    pub source: PathBuf,
+    /// Directory of etcd's log, if that is not in `source`.
+    pub wal_dir: Option<PathBuf>,
+    /// Directory to create.
+    pub data_dir: PathBuf,
+}
+
+impl Import {
+    /// Creates a data directory for etcd's command line. Leaves no files behind if it fails.
+    ///
+    /// # Errors
+    /// Fails if etcd runs, if its files are damaged, if its log has writes that its database lacks,
+    /// if the new directory exists, or if the disk refuses a write.
+    pub fn run(self) -> Result<Report, Fatal> {
+        check_path("the directory", &self.source)?;
+        check_path("--data-dir", &self.data_dir)?;
+        let source = EtcdDir::open(&self.source, self.wal_dir.as_deref())?;
+        let (members, Imported { revision, keys, leases, .. }) =
+            node::create_complete(&self.data_dir, |dir| source.import_to(dir))?;
+        let names: Vec<_> = members.members.iter().map(|member| member.name.as_str()).collect();
+        let dir = self.data_dir.display();
+        Ok(format!(
+            "imported {} to {dir}: revision {revision}, {keys} keys, {leases} leases, cluster {:x} \
+             with the members {names:?}\n\
+             import each member's directory, then start each with its flags and --data-dir {dir}",
+            self.source.display(),
+            members.cluster_id,
+        ))
+    }
+}
+
+/// Data directory of etcd, locked against a start of etcd.
+#[derive(Debug)]
+pub struct EtcdDir {
+    root: PathBuf,
+    database: PathBuf,
+    wal: Wal,
+    _lock: File,
+}
+
+/// Member as etcd stores it.
+#[derive(Deserialize)]
+struct StoredMember {
+    id: u64,
+    #[serde(default)]
+    name: String,
+    #[serde(rename = "peerURLs")]
+    peer_urls: Vec<String>,
+    #[serde(default, rename = "clientURLs")]
+    client_urls: Vec<String>,
+    #[serde(default, rename = "isLearner")]
+    is_learner: bool,
+}
+
+impl EtcdDir {
+    /// Opens the directory that contains `member`, and reads the log.
+    ///
+    /// # Errors
+    /// Fails if the files are missing, damaged, or in use.
+    pub fn open(root: &Path, wal_dir: Option<&Path>) -> Result<Self, Fatal> {
+        let database = root.join("member/snap/db");
+        let lock = File::open(&database).map_err(|cause| {
+            let what = format!("cannot open {}: {cause}", database.display());
+            Fatal::new(what, "name etcd's --data-dir, as a user who may read it")
+        })?;
+        flock(&lock, FlockOperation::NonBlockingLockShared).map_err(|cause| {
+            Fatal::new(format!("cannot lock {}: {cause}", database.display()), "stop etcd first")
+        })?;
+        let wal_dir = wal_dir.map_or_else(|| root.join("member/wal"), Path::to_owned);
+        let wal = Wal::read(&wal_dir).map_err(|cause| {
+            let what = format!("cannot read etcd's log in {}: {cause}", wal_dir.display());
+            Fatal::new(what, if wal_dir.exists() { STOP_CLEANLY } else { "name it with --wal-dir" })
+        })?;
+        Ok(Self { root: root.to_owned(), database, wal, _lock: lock })
+    }
+
+    /// Returns whether the directory is as `etcdutl snapshot restore` made it.
+    pub fn is_unused(&self) -> bool {
+        self.wal.is_unused()
+    }
+
+    /// Imports the directory into itself. Returns the path to which etcd's files were moved. That
+    /// happens last, so the next start repeats an interrupted conversion.
+    ///
+    /// # Errors
+    /// Fails if the files are damaged, or if metastore has used the directory already.
+    pub fn convert(self) -> Result<PathBuf, Fatal> {
+        self.import_to(&self.root)?;
+        let (from, mut to) = (self.root.join("member"), self.root.join("member.imported"));
+        while to.exists() {
+            to.as_mut_os_string().push("+");
+        }
+        fs::rename(&from, &to)
+            .map_err(|cause| Fatal::storage(format!("rename {}", from.display()), cause))?;
+        sync_directory(&self.root)?;
+        Ok(to)
+    }
+
+    fn import_to(&self, dir: &Path) -> Result<(Members, Imported), Fatal> {
+        let (reader, contents) = contents(&self.database)?;
+        let unapplied = self.wal.writes_after(contents.applied_index);
+        if unapplied > 0 {
+            let root = self.root.display();
+            let what = format!("{unapplied} writes in {root} may be only in etcd's log (WAL)");
+            return Err(Fatal::new(what, STOP_CLEANLY));
+        }
+        let members = self.members(&reader)?;
+        let imported = node::found_imported(dir, self.wal.owner.member_id, &members, |engine| {
+            import(&self.database, engine, &reader, &contents, Revisions::default())
+        })?;
+        Ok((members, imported))
+    }
+
+    fn members(&self, reader: &Reader) -> Result<Members, Fatal> {
+        let unfit = |why: String| {
+            let what = format!("the members in {} cannot be imported: {why}", self.root.display());
+            Fatal::new(what, "use another member's directory, or restore a snapshot")
+        };
+        let mut members = Members { cluster_id: self.wal.owner.cluster_id, ..Members::default() };
+        // The restore of etcd 3.4 writes the new members only to the log.
+        let records = match self.is_unused() {
+            true => self.wal.founders.clone(),
+            false => self.stored_members(reader)?.iter().map(|(_, json)| json.to_vec()).collect(),
+        };
+        for record in records {
+            members.members.push(member(&record).map_err(unfit)?);
+        }
+        members.members.sort_by_key(|member| member.id);
+        let id = self.wal.owner.member_id;
+        if machine::member(&members, id).is_none() {
+            return Err(unfit(format!("its own member {id:x} is not among them")));
+        }
+        if !members.members.is_sorted_by(|one, next| 0 < one.id && one.id < next.id) {
+            return Err(unfit("an id is 0 or occurs twice".to_owned()));
+        }
+        Ok(members)
+    }
+
+    fn stored_members(&self, reader: &Reader) -> Result<Vec<Pair>, Fatal> {
+        let pairs = reader.iter(b"members").and_then(|pairs| pairs.into_iter().flatten().collect());
+        pairs.map_err(|error| failed("read", &self.database, error.into()))
+    }
+}
+
+fn member(json: &[u8]) -> Result<Member, String> {
+    let stored: StoredMember = serde_json::from_slice(json).map_err(|cause| cause.to_string())?;
+    let (peer_url, more_peer_urls) = split_urls(&member_urls(&stored.peer_urls)?);
+    let (client_url, more_client_urls) = split_urls(&stored.client_urls);
+    Ok(Member {
+        id: stored.id,
+        name: stored.name,
+        learner: stored.is_learner,
+        peer_url,
+        more_peer_urls,
+        client_url,
+        more_client_urls,
+        ..Member::default()
+    })
+}

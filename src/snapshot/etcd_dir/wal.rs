@@ -1,0 +1,238 @@
+//! Reads etcd's write-ahead log (WAL), as far as an import needs it.
+//!
+//! A file is a sequence of frames: a length of eight bytes, a record, and padding. Each record has
+//! the CRC-32C of the data of all records so far. A length of 0 marks the preallocated rest.
+
+use std::{
+    fs::{self, File},
+    io::{self, BufRead, BufReader, Read as _},
+    path::Path,
+};
+
+use prost::{
+    Message,
+    encoding::{DecodeContext, decode_key, skip_field},
+};
+
+/// Kinds of records.
+const METADATA: i64 = 1;
+const ENTRY: i64 = 2;
+const CHECKSUM: i64 = 4;
+const SNAPSHOT: i64 = 5;
+
+/// Field that only requests to etcd's v2 store have.
+const V2_REQUEST: u32 = 2;
+
+/// Fields of a logged request that change no key, lease, user or role: the id and the header, reads,
+/// compactions, alarms, lease checkpoints, logins, and announcements of versions and URLs.
+const HARMLESS: [u32; 15] =
+    [1, 3, 7, 10, 11, 100, 1012, 1013, 1102, 1106, 1107, 1202, 1300, 1301, 1302];
+
+#[derive(Message)]
+struct Record {
+    #[prost(int64, tag = "1")]
+    kind: i64,
+    #[prost(uint32, tag = "2")]
+    crc: u32,
+    #[prost(bytes = "vec", tag = "3")]
+    data: Vec<u8>,
+}
+
+/// Owner of the log.
+#[derive(Message)]
+pub(super) struct Metadata {
+    #[prost(uint64, tag = "1")]
+    pub member_id: u64,
+    #[prost(uint64, tag = "2")]
+    pub cluster_id: u64,
+}
+
+#[derive(Message)]
+struct Entry {
+    /// 0 for a request, otherwise a configuration change.
+    #[prost(int32, tag = "1")]
+    kind: i32,
+    #[prost(uint64, tag = "2")]
+    term: u64,
+    #[prost(uint64, tag = "3")]
+    index: u64,
+    #[prost(bytes = "vec", tag = "4")]
+    data: Vec<u8>,
+}
+
+#[derive(Message)]
+struct ConfChange {
+    #[prost(bytes = "vec", tag = "4")]
+    member: Vec<u8>,
+}
+
+#[derive(Message)]
+struct Snapshot {
+    #[prost(uint64, tag = "1")]
+    index: u64,
+}
+
+/// Summary of a log.
+#[derive(Debug, Default)]
+pub(super) struct Wal {
+    pub owner: Metadata,
+    /// Members that the entries before the first election add, as JSON.
+    pub founders: Vec<Vec<u8>>,
+    /// Whether a leader has written an entry.
+    has_had_leader: bool,
+    /// Indexes of the entries that may change data, ascending.
+    writes: Vec<u64>,
+    /// Index of the newest entry that the log lacks, because a snapshot replaced it.
+    missing: u64,
+    last: u64,
+    crc: u32,
+}
+
+impl Wal {
+    /// Reads all files of a log.
+    pub fn read(dir: &Path) -> io::Result<Self> {
+        let paths = fs::read_dir(dir)?.map(|entry| entry.map(|entry| entry.path()));
+        let mut paths = paths.collect::<io::Result<Vec<_>>>()?;
+        paths.retain(|path| path.extension().is_some_and(|extension| extension == "wal"));
+        paths.sort_unstable();
+        let mut wal = Self::default();
+        for path in paths {
+            wal.read_file(BufReader::new(File::open(path)?))?;
+        }
+        if wal.owner.member_id == 0 || wal.owner.cluster_id == 0 {
+            return Err(io::Error::other("it names no member"));
+        }
+        Ok(wal)
+    }
+
+    /// Returns whether the log holds only the founders, as after a restore.
+    pub fn is_unused(&self) -> bool {
+        !self.has_had_leader && self.missing == 0 && !self.founders.is_empty()
+    }
+
+    /// Returns the number of entries after an index that may change data. Entries that are not known
+    /// to be committed count too, because another member may have acknowledged them.
+    pub fn writes_after(&self, applied: u64) -> u64 {
+        let logged = self.writes.iter().filter(|index| **index > applied.max(self.missing));
+        self.missing.saturating_sub(applied).saturating_add(logged.count() as u64)
+    }
+
+    fn read_file(&mut self, mut file: impl BufRead) -> io::Result<()> {
+        while !file.fill_buf()?.is_empty() {
+            let mut head = [0; 8];
+            file.read_exact(&mut head)?;
+            let padding = usize::from(std::mem::take(&mut head[7]) & 7);
+            let length = u64::from_le_bytes(head);
+            if length == 0 {
+                break;
+            }
+            // Grows with the bytes that exist, whatever a damaged length says.
+            let mut record = Vec::new();
+            if file.by_ref().take(length).read_to_end(&mut record)? as u64 != length {
+                return Err(io::Error::other("a record is cut off"));
+            }
+            file.read_exact(&mut head[..padding])?;
+            self.record(&Record::decode(&record[..])?)?;
+        }
+        Ok(())
+    }
+
+    fn record(&mut self, record: &Record) -> io::Result<()> {
+        let data = &record.data[..];
+        // The oldest file continues the checksum of files that etcd has deleted.
+        let is_first = record.kind == CHECKSUM && self.crc == 0;
+        self.crc = if is_first { record.crc } else { crc32c::crc32c_append(self.crc, data) };
+        if self.crc != record.crc {
+            return Err(io::Error::other("a record has a wrong checksum"));
+        }
+        match record.kind {
+            METADATA => self.owner = Metadata::decode(data)?,
+            ENTRY => self.entry(&Entry::decode(data)?)?,
+            SNAPSHOT => self.skip_to(Snapshot::decode(data)?.index),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn entry(&mut self, entry: &Entry) -> io::Result<()> {
+        self.skip_to(entry.index.saturating_sub(1));
+        self.last = entry.index;
+        // An entry replaces all earlier ones from its index on.
+        self.writes.truncate(self.writes.partition_point(|index| *index < entry.index));
+        if entry.kind != 0 && entry.term == 1 {
+            self.founders.push(ConfChange::decode(&entry.data[..])?.member);
+            return Ok(());
+        }
+        self.has_had_leader = true;
+        if entry.kind != 0 || may_write(&entry.data)? {
+            self.writes.push(entry.index);
+        }
+        Ok(())
+    }
+
+    fn skip_to(&mut self, index: u64) {
+        if index > self.last {
+            (self.missing, self.last) = (index, index);
+        }
+    }
+}
+
+/// Returns whether a logged request may change data. Unknown requests may.
+fn may_write(mut request: &[u8]) -> io::Result<bool> {
+    while !request.is_empty() {
+        let (field, kind) = decode_key(&mut request)?;
+        if !HARMLESS.contains(&field) {
+            return Ok(field != V2_REQUEST);
+        }
+        skip_field(kind, field, &mut request, DecodeContext::default())?;
+    }
+    Ok(false)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PUT: &[u8] = b"\x08\x01\x22\x00";
+    const RANGE: &[u8] = b"\x08\x01\x1a\x00";
+
+    fn file(entries: &[(u64, &[u8])]) -> Vec<u8> {
+        let (mut bytes, mut crc) = (Vec::new(), 0);
+        for &(index, request) in entries {
+            let data = Entry { kind: 0, term: 2, index, data: request.to_vec() }.encode_to_vec();
+            crc = crc32c::crc32c_append(crc, &data);
+            let record = Record { kind: ENTRY, crc, data }.encode_to_vec();
+            bytes.extend((record.len() as u64).to_le_bytes());
+            bytes.extend(record);
+        }
+        bytes
+    }
+
+    fn read(bytes: &[u8]) -> io::Result<Wal> {
+        let mut wal = Wal::default();
+        wal.read_file(bytes).map(|()| wal)
+    }
+
+    #[test]
+    fn writes_and_missing_entries_count_but_reads_and_replaced_entries_do_not() {
+        let wal = read(&file(&[(3, PUT), (4, PUT), (5, PUT), (4, RANGE), (5, b"")])).unwrap();
+        assert_eq!([0, 2, 3].map(|applied| wal.writes_after(applied)), [3, 1, 0]);
+        assert!(!wal.is_unused());
+    }
+
+    #[test]
+    fn a_damaged_or_cut_record_is_an_error() {
+        let mut bytes = file(&[(1, PUT)]);
+        assert!((1..bytes.len()).all(|length| read(&bytes[..length]).is_err()));
+        *bytes.last_mut().unwrap() ^= 1;
+        assert!(read(&bytes).unwrap_err().to_string().contains("checksum"));
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn no_content_causes_a_panic(index: u64, bytes: Vec<u8>) {
+            drop(read(&bytes));
+            drop(read(&file(&[(index, &bytes[..])])).map(|wal| wal.writes_after(0)));
+        }
+    }
+}
