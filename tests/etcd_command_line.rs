@@ -1,5 +1,7 @@
 //! A program named `etcd`, with the flags and variables of real deployments.
 
+#[path = "etcd_command_line/answers.rs"]
+mod answers;
 #[path = "tls/authority.rs"]
 mod authority;
 #[path = "etcd_command_line/deployments.rs"]
@@ -16,6 +18,10 @@ mod logs;
 mod member;
 #[path = "etcd_command_line/members.rs"]
 mod members;
+#[path = "etcd_command_line/metrics.rs"]
+mod metrics;
+#[path = "etcd_command_line/pages.rs"]
+mod pages;
 mod process;
 #[path = "etcd_command_line/site.rs"]
 mod site;

@@ -77,6 +77,8 @@ impl RaftTask {
         let mut effects = Vec::new();
         // The directory has had this value since before the task was started.
         let mut told = self.replica.durable_state();
+        // A sole voter leads from the start, without an effect that says so.
+        self.metrics.activity.leader_changes.inc_by((self.role.borrow().leader_id != 0).into());
         self.replica.expect_election();
         loop {
             let event = tokio::select! {

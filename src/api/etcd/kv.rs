@@ -189,7 +189,7 @@ impl Etcd {
     async fn view_for(&self, request: &RangeRequest) -> Result<View<RocksEngine>, Status> {
         checks::range(request)?;
         if request.serializable {
-            return self.view();
+            return self.serializable_view().await;
         }
         if self.handle().leadership().learner {
             return Err(Error::NotForLearner.into());
@@ -230,8 +230,11 @@ impl Etcd {
     }
 
     async fn read_txn(&self, request: TxnRequest) -> Result<Response, Status> {
-        let view =
-            if checks::is_serializable(&request) { self.view()? } else { self.read().await? };
+        let view = if checks::is_serializable(&request) {
+            self.serializable_view().await?
+        } else {
+            self.read().await?
+        };
         let max_bytes = self.shared.limits.max_response_bytes;
         let asked = Arc::new((view, request));
         let mut memory = None;

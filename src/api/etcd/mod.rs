@@ -19,6 +19,7 @@ mod maintenance;
 mod meter;
 mod methods;
 mod range_stream;
+mod replay;
 mod request_body;
 mod services;
 mod snapshot;
@@ -43,7 +44,10 @@ pub(super) use super::etcd::methods::{Duration, Method, Needs};
 use super::{
     Limits,
     auth::{Credentials, Denials, Identities, ReadGrant, Requester, Unidentified},
-    etcd::{hashes::RecentHashes, kv::Kv, meter::Meters, request_body::Bodies, status::Error},
+    etcd::{
+        hashes::RecentHashes, kv::Kv, meter::Meters, replay::Replay, request_body::Bodies,
+        status::Error,
+    },
     reads::{AnswerMemory, NoRoom, ReadSlot, Reads, stop_node},
 };
 use crate::{
@@ -86,6 +90,8 @@ struct GrpcState {
     /// Allows one rewrite of the data at a time.
     reclaiming: Arc<Semaphore>,
     hashes: RecentHashes,
+    /// Present if the member was started as etcd.
+    replay: Option<Replay>,
 }
 
 impl Etcd {
@@ -280,6 +286,7 @@ impl Calls {
         let etcd = Etcd {
             requester: Requester::default(),
             shared: Arc::new(GrpcState {
+                replay: limits.pages_first.then(|| Replay::follow(handle.clone())),
                 handle,
                 limits,
                 metrics,

@@ -138,6 +138,8 @@ struct Watched<'a> {
     running: &'a Running,
     alarms: watch::Receiver<Arc<Alarms>>,
     guard: Guard,
+    /// Applied index at which the alarm was last found disarmed.
+    disarmed_at: Option<u64>,
 }
 
 impl Watched<'_> {
@@ -146,6 +148,9 @@ impl Watched<'_> {
     async fn look(&mut self) -> Size {
         let is_raised = is_nospace(&self.alarms.borrow_and_update());
         let is_disarmed = self.guard.note_alarm(is_raised);
+        if is_disarmed {
+            self.disarmed_at = self.applied_index();
+        }
         let (state, quota) = (self.running.view.read().state.clone(), self.guard.quota);
         // On a blocking thread: this may read from a busy disk, and heartbeats must not wait for
         // that.
@@ -165,6 +170,17 @@ impl Watched<'_> {
             self.guard.allow(size, deleted);
         }
         size
+    }
+
+    /// Returns the applied index. Disk errors are reported elsewhere.
+    fn applied_index(&self) -> Option<u64> {
+        let view = self.running.view.read().view.clone();
+        view.position().ok().map(|position| position.index)
+    }
+
+    /// Returns whether nothing was applied since the alarm was disarmed.
+    fn is_just_disarmed(&self) -> bool {
+        self.disarmed_at.is_some() && self.disarmed_at == self.applied_index()
     }
 
     /// Waits until this member has applied the alarm that it raised. Otherwise the next measurement
@@ -201,7 +217,7 @@ impl Parts {
             return;
         }
         let alarms = running.corruption_mark.alarms();
-        let mut watched = Watched { running, alarms, guard: Guard::new(quota) };
+        let mut watched = Watched { running, alarms, guard: Guard::new(quota), disarmed_at: None };
         loop {
             let size = self.raise_if_full(&mut watched).await;
             if watched.guard.is_rewrite_due(size) {
@@ -249,6 +265,10 @@ impl Parts {
                 break;
             }
             watched.pause().await;
+        }
+        // In etcd only a write raises the alarm, so scripts expect an empty list after disarming it.
+        if self.config.web.pages_first && watched.is_just_disarmed() {
+            return size;
         }
         if self.raise_no_space(size.bytes).await {
             watched.note_raised().await;
