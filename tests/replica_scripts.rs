@@ -17,8 +17,8 @@ use cluster::{Cluster, Which};
 use goldenscript::Context;
 use metastore::{
     proto::{
-        AddMember, BindIncarnation, LogPosition, PromoteMember, Put, RemoveMember, SetAlarm,
-        command::Op, etcdserverpb::AlarmType,
+        AddMember, BindIncarnation, LogPosition, PromoteMember, PublishMember, Put, RemoveMember,
+        SetAlarm, command::Op, etcdserverpb::AlarmType,
     },
     replica::Event,
 };
@@ -130,6 +130,7 @@ enum Step {
         learner: bool,
     },
     Bind(u64, u64),
+    Publish(u64, u64),
     Promote(u64, u64),
     Remove(u64, u64),
     /// Asks a node to transfer leadership to a member. Example: transfer 1 2
@@ -287,6 +288,9 @@ impl Runner {
             Step::Bind(node, id) => {
                 let incarnation = cluster::incarnation(*id);
                 (node, Op::BindIncarnation(BindIncarnation { id: *id, incarnation }))
+            }
+            Step::Publish(node, id) => {
+                (node, Op::PublishMember(PublishMember { id: *id, ..Default::default() }))
             }
             Step::Promote(node, id) => (node, Op::PromoteMember(PromoteMember { id: *id })),
             Step::Remove(node, id) => (node, Op::RemoveMember(RemoveMember { id: *id })),

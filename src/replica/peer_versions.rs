@@ -49,7 +49,8 @@ impl<E: Engine> Replica<E> {
     fn members_below(&self, protocol: u32) -> impl Iterator<Item = u64> {
         let speaks = |id| *self.membership.peer_versions.0.get(&id).unwrap_or(&PROTOCOL.oldest());
         let ids = self.members.members.iter().map(|member| member.id);
-        let is_agreed = protocol <= self.options.protocol;
+        // The oldest protocol is only the default, which no entry has to confirm.
+        let is_agreed = (PROTOCOL.oldest() + 1..=self.options.protocol).contains(&protocol);
         ids.filter(move |id| !is_agreed && *id != self.options.id && speaks(*id) < protocol)
     }
 }

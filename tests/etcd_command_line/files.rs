@@ -8,7 +8,12 @@ use nix::{
 };
 use serde_json::{Value, json};
 
-use crate::{Running, process::skipped, site::Site, wait_for};
+use crate::{
+    Running,
+    process::{eventually, skipped},
+    site::Site,
+    wait_for,
+};
 
 /// Returns the first of these programs that is installed. Reports the test as skipped if none is.
 fn installed(programs: &[&'static str]) -> Option<&'static str> {
@@ -35,8 +40,11 @@ async fn a_directory_that_metastore_restored_starts() {
     site.snapshot("restore new --data-dir m0.etcd").expect("restore");
     let _restored = site.serve(0, &[]).await;
     assert_eq!(site.endpoint(0).get("key").await.as_deref(), Some("new"));
-    let member = &site.members(0).await[0];
-    assert_eq!((&member["name"], &member["peerURLs"]), (&json!("m0"), &json!([site.peer_url(0)])));
+    eventually("the name and the URL from the flags", async || {
+        let member = &site.members(0).await[0];
+        (member["name"] == "m0" && member["peerURLs"] == json!([site.peer_url(0)])).then_some(())
+    })
+    .await;
 }
 
 #[tokio::test]

@@ -4,7 +4,7 @@ use std::fs;
 
 use serde_json::{Value, json};
 
-use crate::{process::eventually, site::Site};
+use crate::{process::eventually, site::Site, wait_for};
 
 const EXISTING: &str = "--initial-cluster-state=existing";
 const LENIENT: &str = "--strict-reconfig-check=false";
@@ -133,4 +133,21 @@ async fn a_forced_cluster_keeps_the_last_write_and_dismisses_former_members() {
     assert_eq!(site.members(0).await.len(), 1);
     assert_eq!(site.endpoint(0).get("key").await.as_deref(), Some("last"));
     site.ends(1, site.start(1, &[]), 0, REMOVED).await;
+}
+
+#[tokio::test]
+async fn without_the_strict_check_a_removal_may_cost_the_quorum() {
+    let site = Site::new();
+    let flags = [&site.cluster(3), LENIENT];
+    let _first = site.start(0, &flags);
+    site.logged(0, "the cluster is forming").await;
+    wait_for(&site.endpoint(0), "/version").await;
+    let forming = site.call(0, "cluster/member/list", json!({})).await;
+    assert_eq!(forming["code"], 14, "Unavailable, and no empty list: {forming}");
+    let _second = site.serve(1, &flags).await;
+    let status = site.call(1, "maintenance/status", json!({})).await;
+    let leader = usize::from(status["leader"] == status["header"]["member_id"]);
+    let follower = &site.members(leader).await[1 - leader];
+    let left = site.call(leader, "cluster/member/remove", json!({"ID": follower["ID"]})).await;
+    assert_eq!(left["members"].as_array().map(Vec::len), Some(2), "{left}");
 }

@@ -177,6 +177,7 @@ fn operation(command: &Command) -> String {
             format!("{}={}", put.key.escape_ascii(), put.value.escape_ascii())
         }
         Some(Op::AddMember(add)) => format!("add {}", add.id),
+        Some(Op::PublishMember(publish)) => format!("publish {}", publish.id),
         Some(Op::PromoteMember(promote)) => format!("promote {}", promote.id),
         Some(Op::RemoveMember(remove)) => format!("remove {}", remove.id),
         Some(Op::BindIncarnation(bind)) => format!("bind {}", bind.id),

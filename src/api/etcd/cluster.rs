@@ -6,7 +6,7 @@
 
 mod reconfig;
 
-use std::time::UNIX_EPOCH;
+use std::time::{Duration, UNIX_EPOCH};
 
 use tonic::{Request, Response, Status};
 
@@ -32,6 +32,9 @@ const MAX_ATTEMPTS: usize = 8;
 
 /// Maximum number of permanent learners without `--max-learners`.
 const MAX_LEARNERS: usize = 1;
+
+/// Maximum time to wait until this member has applied a removal, which may have cost the quorum.
+const REMOVAL_WAIT: Duration = Duration::from_secs(1);
 
 impl Etcd {
     /// Returns a header without a revision, as in etcd's Cluster service.
@@ -125,7 +128,7 @@ impl Cluster for Etcd {
         etcd.change_member(op, Error::NotEnoughStarted).await?;
         // A removed member cannot catch up any more. The removal has succeeded either way.
         if id != self.handle().leadership().member_id {
-            let _stale_otherwise = self.catch_up().await;
+            let _stale_otherwise = tokio::time::timeout(REMOVAL_WAIT, self.catch_up()).await;
         }
         let mut members = list(&self.handle().members());
         members.retain(|member| member.id != id);

@@ -108,15 +108,16 @@ impl Parts {
             };
         }
         let own = self.config.id;
-        let bound = machine::member(&theirs, own).map(|member| member.incarnation);
-        if !bound.is_some_and(|bound| bound == 0 || bound == self.founder.incarnation()) {
-            return Err(already_bootstrapped(own));
-        }
         if !is_same {
             return Err(Fatal::new(
                 format!("the cluster started from other data or other names than member {own:x}"),
-                "move its data directory away, and start it with --initial-cluster-state=existing",
+                "to replace that cluster, stop all its members first; to join it, start with an empty \
+                 data directory and --initial-cluster-state=existing",
             ));
+        }
+        let bound = machine::member(&theirs, own).map(|member| member.incarnation);
+        if !bound.is_some_and(|bound| bound == 0 || bound == self.founder.incarnation()) {
+            return Err(already_bootstrapped(own));
         }
         Ok(Report::Runs)
     }

@@ -66,13 +66,13 @@ fn valid_target(members: &Members, text: &str) -> Result<String, Status> {
     let Some([major, minor] | [major, minor, _]) = numbers.as_deref() else {
         return Err(Status::invalid_argument("etcdserver: wrong downgrade target version format"));
     };
-    if !members.downgrade_to.is_empty() {
-        let text = "etcdserver: cluster has a downgrade job in progress";
-        return Err(Status::failed_precondition(text));
-    }
     let target = format!("{major}.{minor}.0");
     if target != PREVIOUS {
         return Err(Status::invalid_argument("etcdserver: invalid downgrade target version"));
+    }
+    if !members.downgrade_to.is_empty() {
+        let text = "etcdserver: cluster has a downgrade job in progress";
+        return Err(Status::failed_precondition(text));
     }
     Ok(target)
 }
