@@ -13,6 +13,8 @@ mod broken_lists;
 mod conditions;
 #[path = "http/connections.rs"]
 mod connections;
+#[path = "http/folders.rs"]
+mod folders;
 #[path = "http/gateway.rs"]
 mod gateway;
 #[path = "http/keys.rs"]
@@ -25,6 +27,8 @@ mod listing;
 mod members;
 #[path = "http/operations.rs"]
 mod operations;
+#[path = "http/overview.rs"]
+mod overview;
 #[path = "http/txn.rs"]
 mod txn;
 #[path = "http/users.rs"]

@@ -1,6 +1,6 @@
 //! Read access to the applied state.
 
-use std::{fs::File, io, path::Path, sync::Arc};
+use std::{fs::File, io, ops::ControlFlow, path::Path, sync::Arc};
 
 use bytes::Bytes;
 
@@ -187,6 +187,28 @@ impl<E: Engine> View<E> {
         take: &mut dyn FnMut(PairRef<'_>) -> bool,
     ) -> Ruled<Streamed> {
         self.read(request.revision, |moment| range::stream(moment, request, &self.counts, take))
+    }
+
+    /// Like [`View::stream`], but `take` may skip keys: if it breaks with a later key, the stream
+    /// seeks to that key, in the same snapshot. If it breaks without one, the stream ends.
+    ///
+    /// # Errors
+    /// As [`View::range`].
+    pub fn stream_seeking(
+        &self,
+        request: &RangeRequest,
+        take: &mut dyn FnMut(PairRef<'_>) -> ControlFlow<Option<Bytes>>,
+    ) -> Ruled<()> {
+        self.read(request.revision, |moment| {
+            let mut next = Some(request.key.clone());
+            while let Some(key) = next.take() {
+                let rest = RangeRequest { key, ..request.clone() };
+                range::stream(moment, &rest, &self.counts, &mut |pair| {
+                    take(pair).map_break(|key| next = key).is_continue()
+                })?;
+            }
+            Ok(())
+        })
     }
 
     /// Returns the changes from a revision on: about `max_bytes` of them in whole revisions, and at

@@ -18,6 +18,7 @@
 //! | `applied` | applied index, and requests that wait until it reaches an entry |
 //! | `role` | role, term and leader, cheap to read |
 //! | `corruption` | stops serving while the CORRUPT alarm names this member |
+//! | `overview` | collects the members' reports about themselves |
 //! | `service` | answers the calls of peers |
 //! | `lease` | runs the lease keeper |
 //! | `watch` | runs the watch hub |
@@ -38,6 +39,7 @@ mod forwarding;
 mod handle;
 mod lease;
 mod log_thread;
+mod overview;
 mod raft_task;
 mod role;
 mod running;
@@ -82,6 +84,7 @@ use crate::{
 
 pub use etcd_member::stored_member_id;
 pub use handle::Handle;
+pub use overview::Overview;
 pub use role::Leadership;
 pub use start::{
     interfaces::main_address,
@@ -362,6 +365,7 @@ impl Parts {
             handle: self.handle.clone(),
             data_dir: self.data_dir.clone(),
             founder: Arc::clone(&self.founder),
+            metrics: self.metrics.clone(),
             on_dismissed: self.on_dismissed(),
         });
         let options = ServerOptions {

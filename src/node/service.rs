@@ -13,6 +13,7 @@ use super::{
 use crate::{
     error::Rejected,
     machine,
+    metrics::Metrics,
     proto::{
         BindIncarnation, ForwardRequest, ForwardResponse, FoundingHello, FoundingRecord,
         JoinRequest, JoinResponse, Members, command::Op, join_response::Refusal, outcome,
@@ -26,6 +27,7 @@ pub(super) struct Service {
     pub data_dir: DataDir,
     /// Answers peers while this member belongs to no cluster yet.
     pub founder: Arc<Founder>,
+    pub metrics: Metrics,
     pub on_dismissed: OnDismissed,
 }
 
@@ -51,6 +53,10 @@ impl PeerService for Service {
 
     fn founders(&self) -> FoundingRecord {
         self.founder.list()
+    }
+
+    fn report(&self) -> Option<String> {
+        serde_json::to_string(&self.handle.own_report(&self.metrics)).ok()
     }
 
     fn decline(&self, record: &FoundingRecord) -> bool {

@@ -224,6 +224,20 @@ impl PeerClient {
         answer(request, Some(identity.cluster_id)).await
     }
 
+    /// Returns the report of the peer `to` about itself, as JSON.
+    ///
+    /// # Errors
+    /// As [`founders`](Self::founders).
+    pub async fn report(
+        &self,
+        url: &str,
+        identity: &Identity,
+        to: u64,
+    ) -> Result<String, CallError> {
+        let request = self.http.get(format!("{url}/raft/report")).timeout(QUESTION_TIMEOUT);
+        answer(headers::identify(request, identity, to), Some(identity.cluster_id)).await
+    }
+
     /// Forwards a request to the leader `to` and waits for its answer. The wait takes at most
     /// `timeout`, and a little longer if other requests are being forwarded.
     ///

@@ -66,6 +66,11 @@ pub trait PeerService: Send + Sync + 'static {
         FoundingRecord::default()
     }
 
+    /// Returns this member's report about itself, as JSON. May block.
+    fn report(&self) -> Option<String> {
+        None
+    }
+
     /// Stores a durable promise never to take part in the cluster of this record. Returns whether
     /// it did. May block on the disk.
     fn decline(&self, _record: &FoundingRecord) -> bool {

@@ -101,6 +101,7 @@ pub fn router(service: Arc<dyn PeerService>, client: PeerClient, options: Server
         .route("/raft/founding", get(founding).post(decline))
         .route("/raft/founders", get(founders))
         .route("/raft/members", get(members))
+        .route("/raft/report", get(report))
         .layer(middleware::from_fn_with_state(Arc::clone(&server), introduce))
         .with_state(server)
 }
@@ -284,6 +285,16 @@ async fn founders(State(server): ServerState) -> Response {
 async fn members(State(server): ServerState, headers: HeaderMap) -> Result<Response, Refusal> {
     let (_, joined) = server.admit(&headers)?;
     Ok(encode(&*joined.directory.applied()))
+}
+
+/// Members of earlier versions answer this call with 404.
+async fn report(State(server): ServerState, headers: HeaderMap) -> Result<Response, Refusal> {
+    server.admit(&headers)?;
+    // On a thread of its own, because heartbeats share this runtime.
+    match tokio::task::spawn_blocking(move || server.service.report()).await {
+        Ok(Some(report)) => Ok(encode(&report)),
+        _ => Err(Refusal::new(StatusCode::SERVICE_UNAVAILABLE, "this member has no report")),
+    }
 }
 
 impl Server {

@@ -56,11 +56,11 @@ pub(super) async fn get(api: &Api, key: Bytes, head: &Parts) -> Result<Response,
     if options.flag("list")? {
         return listing::answer(api, key, options).await;
     }
-    if key.is_empty() {
-        return Err(Refusal::empty_key());
-    }
     if options.flag("watch")? {
         return watching::answer(api, key, options, head).await;
+    }
+    if key.is_empty() {
+        return Err(Refusal::empty_key());
     }
     let consistency = options.consistency()?;
     let revision = options.revision()?;

@@ -9,6 +9,7 @@
 use std::{
     convert::Infallible,
     io::{self, Write},
+    ops::ControlFlow,
     time::Duration,
 };
 
@@ -33,7 +34,7 @@ use tokio::{
 use super::{
     Api, RouteLabel,
     options::{Consistency, Options},
-    pair::JsonPair,
+    pair::{Folder, JsonPair, SizedPair},
     prefix::prefix_range,
     refusal::Refusal,
     response::{JSON_LINES, REVISION},
@@ -64,7 +65,8 @@ const TRIES: usize = 5;
 const LITERAL: &AsciiSet =
     &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~').remove(b'/');
 
-const KNOWN: &str = "list accepts limit, from, keys_only, revision and consistency";
+const KNOWN: &str =
+    "list accepts limit, from, delimiter, keys_only, sizes, revision and consistency";
 
 /// Parsed request for a list.
 #[derive(Debug, PartialEq, Eq)]
@@ -72,7 +74,10 @@ struct Listing {
     prefix: Bytes,
     from: Option<Bytes>,
     limit: Option<i64>,
+    /// Separator of folders; never empty.
+    delimiter: Option<Vec<u8>>,
     keys_only: bool,
+    sizes: bool,
     revision: Option<i64>,
     consistency: Consistency,
 }
@@ -84,12 +89,26 @@ impl Listing {
             from: options.bytes("from")?.map(Bytes::from),
             // One key more than the limit is read, to find where the next page begins.
             limit: options.number("limit", 1..=i64::MAX - 1)?,
+            delimiter: options.bytes("delimiter")?,
             keys_only: options.flag("keys_only")?,
+            sizes: options.flag("sizes")?,
             revision: options.revision()?,
             consistency: options.consistency()?,
         };
         options.finish(KNOWN)?;
+        if listing.delimiter.as_ref().is_some_and(Vec::is_empty) {
+            let message = "the query option delimiter is empty; write delimiter=/";
+            return Err(Refusal::bad_request("invalid_option", message));
+        }
         Ok(listing)
+    }
+
+    /// Returns the folder of a key: the key up to and including the first delimiter after the prefix.
+    fn folder<'a>(&self, key: &'a [u8]) -> Option<&'a [u8]> {
+        let delimiter = self.delimiter.as_deref()?;
+        let rest = key.get(self.prefix.len()..)?;
+        let at = rest.windows(delimiter.len()).position(|part| part == delimiter)?;
+        key.get(..self.prefix.len() + at + delimiter.len())
     }
 
     fn request(&self, revision: i64) -> RangeRequest {
@@ -99,7 +118,7 @@ impl Listing {
             range_end,
             limit: self.limit.map_or(0, |limit| limit + 1),
             revision,
-            keys_only: self.keys_only,
+            keys_only: self.keys_only && !self.sizes,
             ..RangeRequest::default()
         }
     }
@@ -119,8 +138,20 @@ impl Listing {
             Consistency::Stale => "&consistency=stale",
             Consistency::Linearizable => "",
         };
-        format!("/{prefix}?list&limit={limit}&from={from}&revision={revision}{keys_only}{stale}")
+        let sizes = if self.sizes { "&sizes" } else { "" };
+        let delimiter = match &self.delimiter {
+            Some(delimiter) => format!("&delimiter={}", percent_encode(delimiter, LITERAL)),
+            None => String::new(),
+        };
+        let options = [&delimiter, keys_only, sizes, stale].concat();
+        format!("/{prefix}?list&limit={limit}&from={from}&revision={revision}{options}")
     }
+}
+
+/// Returns the first key after all keys of a folder, if there can be one.
+fn after(folder: &[u8]) -> Option<Bytes> {
+    let (_, end) = prefix_range(&Bytes::copy_from_slice(folder));
+    (end[..] != [0]).then_some(end)
 }
 
 /// Answers a request with `?list`.
@@ -391,8 +422,9 @@ impl Reader {
         let mut take = |pair: PairRef<'_>| {
             if left == Some(0) {
                 next = Some(listing.next(pair.key, revision));
-                return false;
+                return ControlFlow::Break(None);
             }
+            let folder = listing.folder(pair.key);
             left = left.map(|left| left - 1);
             outcome = (|| {
                 // Checked between two lines, so that clients never get half a line.
@@ -400,11 +432,19 @@ impl Reader {
                 if !lines.begun {
                     lines.begin(revision)?;
                 }
-                lines.line(&JsonPair { pair, keys_only: listing.keys_only })
+                match folder {
+                    Some(folder) => lines.line(&Folder(folder)),
+                    None if listing.sizes => lines.line(&SizedPair::from(pair)),
+                    None => lines.line(&JsonPair { pair, keys_only: listing.keys_only }),
+                }
             })();
-            outcome.is_ok()
+            match folder {
+                _ if outcome.is_err() => ControlFlow::Break(None),
+                Some(folder) => ControlFlow::Break(after(folder)),
+                None => ControlFlow::Continue(()),
+            }
         };
-        if let Err(refused) = view.stream(&listing.request(revision), &mut take)? {
+        if let Err(refused) = view.stream_seeking(&listing.request(revision), &mut take)? {
             return Ok(Err(refused));
         }
         // A client that has disconnected does not get the end of the list either.

@@ -32,6 +32,11 @@ pub(super) async fn answer(
     options::none(head.uri.query())?;
     match operation {
         Operation::Status => Ok(status(api)),
+        Operation::Cluster => {
+            // Boxed, so that it does not enlarge the future of every request.
+            let overview = Box::pin(api.handle.overview(&api.metrics)).await?;
+            Ok(json(StatusCode::OK, &overview))
+        }
         Operation::Health => Ok(health(api).await),
         // Any response proves that the process is alive.
         Operation::Livez => Ok(text("text/plain; charset=utf-8", "ok\n")),

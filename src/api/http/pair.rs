@@ -71,6 +71,31 @@ impl Serialize for Key<'_> {
     }
 }
 
+/// Common prefix of several keys, serialized as a JSON object.
+pub(super) struct Folder<'a>(pub &'a [u8]);
+
+impl Serialize for Folder<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut map = serializer.serialize_map(None)?;
+        entry(&mut map, "prefix", "prefix_base64", self.0)?;
+        map.end()
+    }
+}
+
+/// Key with the size of its value in place of the value.
+#[derive(Serialize)]
+pub(super) struct SizedPair<'a> {
+    #[serde(flatten)]
+    pair: JsonPair<'a>,
+    size: usize,
+}
+
+impl<'a> From<PairRef<'a>> for SizedPair<'a> {
+    fn from(pair: PairRef<'a>) -> Self {
+        Self { size: pair.value.len(), pair: JsonPair { pair, keys_only: true } }
+    }
+}
+
 /// Key with its value and its revisions, serialized as a JSON object.
 pub(super) struct JsonPair<'a> {
     pub pair: PairRef<'a>,

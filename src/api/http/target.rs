@@ -33,6 +33,7 @@ pub(crate) fn is_for_operators(raw_path: &str) -> bool {
             "members"
                 | "leader"
                 | "status"
+                | "cluster"
                 | "metrics"
                 | "health"
                 | "livez"
@@ -90,6 +91,7 @@ pub(super) enum Needs {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Operation {
     Status,
+    Cluster,
     Health,
     Livez,
     Readyz,
@@ -107,6 +109,7 @@ impl Operation {
     pub(super) fn route(self) -> &'static str {
         match self {
             Self::Status => "/-/status",
+            Self::Cluster => "/-/cluster",
             Self::Health => "/-/health",
             Self::Livez => "/-/livez",
             Self::Readyz => "/-/readyz",
@@ -146,6 +149,7 @@ impl Target {
             ["leases", id] if !id.is_empty() => Self::Lease(lease_id(id)?),
             ["leases", id, "keepalive"] if !id.is_empty() => Self::KeepAlive(lease_id(id)?),
             ["status"] => Self::Operation(Operation::Status),
+            ["cluster"] => Self::Operation(Operation::Cluster),
             ["health"] => Self::Operation(Operation::Health),
             ["livez"] => Self::Operation(Operation::Livez),
             ["readyz"] => Self::Operation(Operation::Readyz),

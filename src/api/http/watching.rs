@@ -69,6 +69,9 @@ enum Form {
 impl Request {
     fn parse(key: Bytes, mut options: Options, headers: &HeaderMap) -> Result<Self, Refusal> {
         let prefix = options.flag("prefix")?;
+        if key.is_empty() && !prefix {
+            return Err(Refusal::empty_key());
+        }
         let prev_kv = options.flag("prev")?;
         let asked = options.revision()?;
         options.finish(KNOWN)?;
