@@ -10,6 +10,7 @@ mod bench;
 mod cert;
 mod client;
 mod etcd;
+mod manual;
 mod settings;
 mod snapshot;
 mod start;
@@ -38,8 +39,9 @@ pub use bench::BenchArgs;
 pub use cert::{CaArgs, CertCommand, ClientCertArgs, MemberArgs, OutputArgs};
 pub use client::{ClientArgs, Secret};
 pub use etcd::EtcdArgs;
+pub use manual::{CompletionsArgs, ManArgs};
 pub use settings::{Refusal, Settings};
-pub use snapshot::{ImportArgs, RestoreArgs, SaveArgs, SnapshotCommand, StatusArgs};
+pub use snapshot::{ImportArgs, RestoreArgs, SaveArgs, SnapshotCommand, StatusArgs, VerifyArgs};
 pub use tls::TlsArgs;
 pub use users::AuthArgs;
 pub use web::WebArgs;
@@ -92,9 +94,13 @@ pub enum Command {
     /// Make certificates for TLS: a CA, and what it signs for members and clients.
     #[command(subcommand)]
     Cert(CertCommand),
+    /// Print the completion script for a shell.
+    Completions(CompletionsArgs),
     /// Run a member with the flags and variables of etcd. A program named etcd does the same.
     #[command(disable_help_flag = true)]
     Etcd(EtcdArgs),
+    /// Print the manual page, in the format of man.
+    Man(ManArgs),
     /// Save, inspect and restore snapshots.
     #[command(subcommand)]
     Snapshot(SnapshotCommand),
@@ -109,7 +115,9 @@ impl Command {
         match self {
             Self::Bench(bench) => bench.run(),
             Self::Cert(command) => command.run(),
+            Self::Completions(completions) => completions.run(),
             Self::Etcd(etcd) => etcd.run(),
+            Self::Man(man) => man.run(),
             Self::Snapshot(command) => command.run(),
         }
     }

@@ -12,6 +12,7 @@ mod process;
 mod sample;
 mod sheet;
 mod status;
+mod trace;
 
 use std::{
     ops::Deref,
@@ -41,6 +42,7 @@ pub use peers::{PeerTraffic, Traffic};
 pub use process::max_open_files;
 pub use sample::Sample;
 pub use status::{NodeStatus, PeerStatus};
+pub use trace::{LeaderWait, Stopwatch, Trace};
 
 pub use plain_text::{PLAIN_TEXT, from_open_metrics};
 
@@ -128,6 +130,10 @@ pub struct Activity {
     pub slow_watches: Count,
     /// Notices that their streams have not reported as taken.
     pub queued_notices: Count,
+    /// Time spent on writing and syncing the raft log, for the log of slow requests.
+    pub syncing: Stopwatch,
+    /// Time spent on applying entries, for the same log.
+    pub applying: Stopwatch,
 }
 
 /// Statistics of a RocksDB database at one moment.

@@ -144,6 +144,7 @@ impl Serving {
             max_txn_ops: config.web.max_txn_ops,
             has_metrics_port: config.addresses.metrics.is_some(),
             pages_first: config.web.pages_first,
+            slow_request: config.web.slow_request,
             ..api::Limits::new(config.max_request_bytes)
         };
         let authentication = api::Authentication::new(&config.users)?;

@@ -51,7 +51,7 @@ fn assert_refused(arguments: &[&str], environment: &[(&str, &str)], reason: &str
 }
 
 /// Every option with its default in `--help`, and an invalid value.
-const OPTIONS: [(&str, &str, &str); 16] = [
+const OPTIONS: [(&str, &str, &str); 17] = [
     ("id", "1", "0"),
     ("cluster", "http://127.0.0.1:12379", "a:1"),
     ("join", "false", "perhaps"),
@@ -68,6 +68,7 @@ const OPTIONS: [(&str, &str, &str); 16] = [
     ("max-request-bytes", "1.5MiB", "0"),
     ("log-format", "text", "xml"),
     ("log-level", "info", "loud"),
+    ("slow-request", "1s", "soon"),
 ];
 
 #[test]
@@ -91,6 +92,30 @@ fn help_lists_every_option_under_a_heading_with_its_default() {
     }
     for heading in ["Identity:", "Listeners:", "Storage:", "Timing:", "Limits:", "Logs:"] {
         assert!(text.lines().any(|line| line == heading), "no heading {heading}");
+    }
+}
+
+#[test]
+fn completions_and_manual_pages_cover_nested_commands() {
+    for (shell, mark) in [("bash", "complete -F"), ("Zsh", "#compdef"), ("fish", "complete -c")] {
+        let script = stdout(&run(&["completions", shell], &[]));
+        for word in [mark, "slow-request", "temp-dir"] {
+            assert!(script.contains(word), "{shell} lacks {word}");
+        }
+    }
+    assert_eq!(run(&["completions", "csh"], &[]).status.code(), Some(2));
+    assert!(stdout(&run(&["man"], &[])).contains(r"slow\-request"));
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    run(&["man", "--dir", dir.path().to_str().expect("UTF-8")], &[]);
+    let page = std::fs::read_to_string(dir.path().join("metastore-snapshot-save.1"));
+    assert!(page.expect("a page").contains(r"\-\-keep"));
+}
+
+#[test]
+fn snapshot_save_needs_either_a_file_or_a_directory() {
+    for options in [&[][..], &["--keep=1"], &["a", "--keep=1"], &["a", "--dir=b"]] {
+        let output = run(&[&["snapshot", "save"], options].concat(), &[]);
+        assert_eq!(output.status.code(), Some(2), "{options:?}");
     }
 }
 

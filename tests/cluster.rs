@@ -28,5 +28,7 @@ mod membership;
 mod older_copies;
 #[path = "cluster/quota.rs"]
 mod quota;
+#[path = "cluster/slow_requests.rs"]
+mod slow_requests;
 #[path = "cluster/space.rs"]
 mod space;

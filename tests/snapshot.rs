@@ -5,6 +5,8 @@ mod process;
 
 #[path = "snapshot/etcd.rs"]
 mod etcd;
+#[path = "snapshot/schedule.rs"]
+mod schedule;
 
 use std::{fs, path::Path};
 

@@ -15,11 +15,13 @@ mod json;
 mod read_ahead;
 mod reads;
 mod restricted;
+mod slow;
 mod turn;
 
-use std::{sync::Arc, time::Duration};
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use axum::{
+    body::HttpBody as _,
     extract::Request,
     http::{HeaderName, HeaderValue},
     response::{IntoResponse as _, Response},
@@ -34,8 +36,9 @@ use crate::{
         http::Passed,
         read_ahead::ReadAhead,
         reads::Reads,
+        slow::SlowLog,
     },
-    metrics::Metrics,
+    metrics::{Metrics, Trace},
     net::listener::{RequestCount, Service},
     node::Handle,
 };
@@ -105,6 +108,8 @@ pub struct Limits {
     pub has_metrics_port: bool,
     /// Whether etcd's pages take precedence over keys of the same name.
     pub pages_first: bool,
+    /// Duration beyond which a request is logged; zero = never.
+    pub slow_request: Duration,
 }
 
 impl Limits {
@@ -123,6 +128,7 @@ impl Limits {
             authentication: Authentication::default(),
             has_metrics_port: false,
             pages_first: false,
+            slow_request: Duration::ZERO,
         }
     }
 }
@@ -139,6 +145,7 @@ struct Protocols {
     http: http::Api,
     etcd: etcd::Calls,
     gateway: gateway::Gateway,
+    slow: SlowLog,
 }
 
 impl Api {
@@ -146,6 +153,7 @@ impl Api {
     pub fn new(handle: Handle, limits: Limits, metrics: Metrics, logger: Logger) -> Self {
         let access = limits.access.clone();
         let reads = Reads::new();
+        let slow = SlowLog::new(limits.slow_request, metrics.clone(), logger.clone());
         let etcd = etcd::Calls::new(
             handle.clone(),
             limits.clone(),
@@ -157,7 +165,7 @@ impl Api {
             http::Api::new(handle, limits.clone(), reads, etcd.denials(), metrics.clone(), logger);
         let gate = Gate::new(&limits, ReadAhead::new(http.bodies(), &limits), metrics);
         let gateway = gateway::Gateway::new(etcd.clone(), http.bodies(), &limits);
-        Self { access, gate, protocols: Arc::new(Protocols { http, etcd, gateway }) }
+        Self { access, gate, protocols: Arc::new(Protocols { http, etcd, gateway, slow }) }
     }
 
     /// Returns the same API for a listener with other rules for web pages.
@@ -206,7 +214,9 @@ impl Service for Api {
             let answer = |request| -> BoxFuture<'_, Response> {
                 Box::pin(protocols.etcd.answer(method, request))
             };
-            return gate.pass_call(method.path, kind_of_call(method), tally, request, answer).await;
+            let kind = kind_of_call(method);
+            let answer = pin!(gate.pass_call(method.path, kind, tally, request, answer));
+            return protocols.slow.follow(method.path, kind, Trace::new(b"", None), answer).await;
         }
         // Only plain requests are checked: browsers speak HTTP/2, and with it gRPC, only over TLS.
         let (answered, allowed) = match access.check(&request) {
@@ -222,7 +232,10 @@ impl Service for Api {
                 None => Box::pin(http::answer(&protocols.http, request)),
             }
         };
-        let (response, place) = gate.pass_plain(plain, tally, request, answer).await;
+        let trace = Trace::new(request.uri().path().as_bytes(), request.body().size_hint().exact());
+        let answer = pin!(gate.pass_plain(plain, tally, request, answer));
+        let (response, place) =
+            protocols.slow.follow(plain.method, plain.kind, trace, answer).await;
         (
             match allowed {
                 Some(allowed) => allowed.describe(response),

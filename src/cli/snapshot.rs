@@ -15,7 +15,7 @@ use crate::{
     config::{parse_count, parse_id},
     error::Fatal,
     machine::Revisions,
-    snapshot::{Format, Import, Restore, Save, Status},
+    snapshot::{Format, Import, Restore, Rotation, Save, Status, Verify},
 };
 
 /// Commands for snapshot files.
@@ -25,6 +25,8 @@ pub enum SnapshotCommand {
     Save(SaveArgs),
     /// Show the content of a snapshot file.
     Status(StatusArgs),
+    /// Rehearse a restore: make a temporary copy from a snapshot file, open it and count its keys.
+    Verify(VerifyArgs),
     /// Create a new cluster of one member from a snapshot file of metastore, or of etcd 3.4 or
     /// later.
     Restore(RestoreArgs),
@@ -52,8 +54,18 @@ pub struct ImportArgs {
 #[derive(Debug, Clone, Args)]
 pub struct SaveArgs {
     /// File to write, which must not exist; - is standard output.
-    #[arg(value_name = "FILE")]
-    pub file: PathBuf,
+    #[arg(value_name = "FILE", required_unless_present = "dir")]
+    #[arg(conflicts_with_all = ["dir", "keep"])]
+    pub file: Option<PathBuf>,
+
+    /// Directory for a file with the time in its name, instead of FILE; it is created if missing.
+    #[arg(long, value_name = "DIR")]
+    pub dir: Option<PathBuf>,
+
+    /// Number of snapshots to keep in --dir; older ones are deleted once the new one is good
+    /// [default: all].
+    #[arg(long, value_name = "N", requires = "dir", value_parser = parse_count::<usize>)]
+    pub keep: Option<usize>,
 
     /// Client URL of the member to save from.
     #[arg(long, env = "METASTORE_ENDPOINT", hide_env = true, value_name = "URL")]
@@ -75,6 +87,22 @@ pub struct StatusArgs {
     /// Output format.
     #[arg(short, long, value_name = "FORMAT", default_value = "text", value_parser = format())]
     pub write_out: Format,
+}
+
+/// Options of `snapshot verify`.
+#[derive(Debug, Clone, Args)]
+pub struct VerifyArgs {
+    /// Snapshot file.
+    #[arg(value_name = "FILE")]
+    pub file: PathBuf,
+
+    /// Directory with space for the temporary copy [default: $TMPDIR, or /tmp].
+    #[arg(long, value_name = "DIR")]
+    pub temp_dir: Option<PathBuf>,
+
+    /// Accept a file with a wrong checksum or without one.
+    #[arg(long)]
+    pub skip_hash_check: bool,
 }
 
 /// Options of `snapshot restore`.
@@ -122,7 +150,11 @@ impl SnapshotCommand {
     /// Returns the reason why the command failed.
     pub fn run(self) -> Result<(), Fatal> {
         let report = match self {
-            Self::Save(SaveArgs { file, endpoint, client }) => {
+            Self::Save(SaveArgs { file: None, dir, keep, endpoint, client }) => {
+                let access = client.into_access(std::slice::from_ref(&endpoint))?;
+                Rotation { dir: dir.unwrap_or_default(), keep }.save(endpoint, access)?
+            }
+            Self::Save(SaveArgs { file: Some(file), endpoint, client, .. }) => {
                 let access = client.into_access(std::slice::from_ref(&endpoint))?;
                 let save = Save { file, endpoint, access };
                 let is_for_output = save.is_for_output();
@@ -136,6 +168,9 @@ impl SnapshotCommand {
             }
             Self::Status(StatusArgs { file, write_out }) => {
                 Status { file, format: write_out }.run()?
+            }
+            Self::Verify(VerifyArgs { file, temp_dir, skip_hash_check }) => {
+                Verify { file, temp_dir, skip_hash_check }.run()?
             }
             Self::Restore(args) => args.into_restore().run()?,
             Self::Import(ImportArgs { source, data_dir, wal_dir }) => {

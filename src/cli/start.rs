@@ -48,9 +48,25 @@ pub(super) fn start_logged(config: Config, logger: Logger) -> Result<(), Fatal> 
     for warning in config.warnings() {
         warn!(logger, "{}", warning);
     }
+    if lacks_processor_flags() {
+        warn!(logger, "built without the processor's CRC instructions, so writes are slower";
+            "remedy" => "build with CXXFLAGS_x86_64_unknown_linux_gnu='-msse4.2 -mpclmul'");
+    }
     raise_open_file_limit(&logger);
     close_to_others(&config, &logger);
     run::run(config, logger)
+}
+
+/// Returns whether this is an optimised program whose RocksDB lacks the flags of
+/// `.cargo/config.toml`. `cargo install --git` does not read that file.
+fn lacks_processor_flags() -> bool {
+    let applies = cfg!(all(target_arch = "x86_64", target_os = "linux", target_env = "gnu"));
+    // RocksDB's build also follows Rust's `-Ctarget-cpu`.
+    let by_rust = cfg!(all(target_feature = "sse4.2", target_feature = "pclmulqdq"));
+    let given = [option_env!("CXXFLAGS_x86_64_unknown_linux_gnu"), option_env!("CXXFLAGS")];
+    let has = |flag: &str| given.iter().flatten().any(|flags| flags.contains(flag));
+    let has_flags = by_rust || has("-march=native") || (has("-msse4.2") && has("-mpclmul"));
+    applies && !cfg!(debug_assertions) && !has_flags
 }
 
 /// Removes other users' permissions from the member's data. This happens on a thread of its own, so

@@ -1,7 +1,10 @@
-//! Options for requests at the client port: origins of web pages, and the size of transactions.
+//! Options for requests at the client port: origins of web pages, the size of transactions, and the
+//! log of slow requests.
+
+use std::time::Duration;
 
 use crate::{
-    config::{Web, parse_count},
+    config::{Web, parse_count, parse_duration},
     error::Fatal,
 };
 
@@ -22,6 +25,11 @@ pub struct WebArgs {
     #[arg(default_value_t = DEFAULT_TXN_OPS, value_parser = parse_count::<usize>)]
     #[arg(help_heading = "Limits")]
     pub max_txn_ops: usize,
+
+    /// Time beyond which a request is logged with its key, at most one a second; 0 = never.
+    #[arg(long, env = "METASTORE_SLOW_REQUEST", hide_env = true, value_name = "DURATION")]
+    #[arg(default_value = "1s", value_parser = parse_duration, help_heading = "Logs")]
+    pub slow_request: Duration,
 }
 
 impl WebArgs {
@@ -34,6 +42,11 @@ impl WebArgs {
             return Err(Fatal::new("--max-txn-ops is 0", "use at least 1; the default is 128"));
         }
         let origins = Web::parse_origins(&self.cors)?;
-        Ok(Web { origins, max_txn_ops: self.max_txn_ops, pages_first: false })
+        Ok(Web {
+            origins,
+            max_txn_ops: self.max_txn_ops,
+            pages_first: false,
+            slow_request: self.slow_request,
+        })
     }
 }

@@ -1,10 +1,12 @@
-//! Configuration of requests at the client port: origins of web pages (CORS), and the size of
-//! transactions.
+//! Configuration of requests at the client port: origins of web pages (CORS), the size of
+//! transactions, and the log of slow requests.
+
+use std::time::Duration;
 
 use super::normalize_host;
 use crate::error::Fatal;
 
-/// Origins of web pages that may use a node, and the maximum size of a transaction.
+/// Rules for requests at the client port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Web {
     /// Origins that may use this node, in the form of the `Origin` header, or [`Web::ANY_ORIGIN`].
@@ -13,6 +15,8 @@ pub struct Web {
     pub max_txn_ops: usize,
     /// Whether etcd's pages, such as `/health`, take precedence over keys of the same name.
     pub pages_first: bool,
+    /// Duration beyond which a request is logged; zero = never.
+    pub slow_request: Duration,
 }
 
 impl Web {

@@ -185,7 +185,8 @@ impl ApplyThread {
     /// Applies at least one of the entries. Returns how many it applied.
     fn apply_batch(&mut self, entries: &[Entry]) -> Result<usize, Fatal> {
         let begun = Instant::now();
-        let mut batch = self.machine.apply_for(self.watch_feed.wants_previous(), entries)?;
+        let apply = || self.machine.apply_for(self.watch_feed.wants_previous(), entries);
+        let mut batch = self.parts.metrics.activity.applying.time(apply)?;
         let applied = batch.entries.len().max(1);
         self.measure(&batch.changes, begun.elapsed());
         if let Some(members) = &batch.members {

@@ -12,6 +12,7 @@ use super::{
 use crate::{
     error::{Rejected, UNHEALTHY},
     lease::Question,
+    metrics::LeaderWait,
     proto::{
         Command, ForwardRequest, ForwardResponse, RequestId, forward_request, forward_response,
     },
@@ -98,6 +99,7 @@ impl Handle {
         event: impl Fn(RequestId) -> Event,
         forward: impl Fn(RequestId) -> forward_request::Request,
     ) -> Result<Answer, Rejected> {
+        let _wait = LeaderWait::begin();
         let running = self.running(deadline).await?;
         let mut role = running.role.clone();
         let mut left_this_node = false;

@@ -23,7 +23,7 @@ use crate::{
     config::EtcdMember,
     error::{Fatal, Rejected},
     machine::{self, View, command},
-    metrics::{NodeStatus, PeerStatus},
+    metrics::{LeaderWait, NodeStatus, PeerStatus},
     proto::{Caller, Command, Identity, Members, Outcome, command::Op, forward_request},
     replica::{self, Answer, Event, Role},
     storage::{
@@ -341,6 +341,7 @@ impl Handle {
     }
 
     pub(super) async fn caught_up(&self, deadline: Instant) -> Result<Arc<Running>, Rejected> {
+        let _wait = LeaderWait::begin();
         let running = self.running(deadline).await?;
         match running.waiters.ask(&running.inbox, deadline, Event::Read).await {
             Answer::Readable => Ok(running),

@@ -34,10 +34,11 @@ pub(super) struct LogThread {
 impl LogThread {
     /// Writes until the raft task is gone and everything received from it is durable.
     pub fn run(mut self) -> Result<(), Fatal> {
+        let metrics = self.metrics.clone();
         while let Ok(first) = self.tasks.recv() {
             let mut group = vec![first];
             group.extend(self.tasks.try_iter().take(MAX_GROUP - 1));
-            self.write(&group)?;
+            metrics.activity.syncing.time(|| self.write(&group))?;
         }
         Ok(())
     }

@@ -4,8 +4,10 @@
 mod etcd_dir;
 mod progress;
 mod restore;
+mod rotation;
 mod save;
 mod status;
+mod verify;
 
 use std::path::Path;
 
@@ -21,8 +23,10 @@ use crate::{
 
 pub use etcd_dir::{EtcdDir, Import};
 pub use restore::Restore;
+pub use rotation::Rotation;
 pub use save::Save;
 pub use status::{Format, Status};
+pub use verify::Verify;
 
 use progress::Progress;
 

@@ -1,6 +1,6 @@
 //! Creates the data directory of a new cluster from a snapshot file.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use super::{Report, check_file, contents, failed, import};
 use crate::{
@@ -48,7 +48,7 @@ impl Restore {
             ));
         }
         if !self.skip_hash_check {
-            self.check_hash()?;
+            check_hash(&self.file)?;
         }
         let (reader, contents) = contents(&self.file)?;
         let root = self.data_dir.join(self.id.to_string());
@@ -74,30 +74,6 @@ impl Restore {
             _ => Err(Fatal::new(
                 "--cluster lists more than one member, but a restored cluster begins with one",
                 "give the peer URL of the first, and add the others once it runs",
-            )),
-        }
-    }
-
-    fn check_hash(&self) -> Result<(), Fatal> {
-        let file = self.file.display();
-        match trailing_sha256(&self.file)
-            .map_err(|error| failed("read", &self.file, error.into()))?
-        {
-            Trailer::Right => Ok(()),
-            Trailer::Wrong => Err(Fatal::new(
-                format!(
-                    "the checksum of the snapshot {file} is wrong: the file was changed after it \
-                     was saved"
-                ),
-                "take another snapshot file",
-            )),
-            Trailer::Absent => Err(Fatal::new(
-                format!(
-                    "the snapshot {file} has no checksum: it is truncated, or was not saved as a \
-                     snapshot"
-                ),
-                "take another snapshot file, or, for a file copied from a data directory of etcd, \
-                 give --skip-hash-check",
             )),
         }
     }
@@ -130,5 +106,28 @@ impl Restore {
             "start it with: metastore --id {id} --data-dir {dir} --cluster {id}={peer_url}"
         ));
         lines.join("\n")
+    }
+}
+
+/// Refuses a file without the right checksum at its end.
+pub(super) fn check_hash(path: &Path) -> Result<(), Fatal> {
+    let file = path.display();
+    match trailing_sha256(path).map_err(|error| failed("read", path, error.into()))? {
+        Trailer::Right => Ok(()),
+        Trailer::Wrong => Err(Fatal::new(
+            format!(
+                "the checksum of the snapshot {file} is wrong: the file was changed after it \
+                 was saved"
+            ),
+            "take another snapshot file",
+        )),
+        Trailer::Absent => Err(Fatal::new(
+            format!(
+                "the snapshot {file} has no checksum: it is truncated, or was not saved as a \
+                 snapshot"
+            ),
+            "take another snapshot file, or, for a file copied from a data directory of etcd, \
+             give --skip-hash-check",
+        )),
     }
 }

@@ -67,7 +67,12 @@ pub fn config(id: u64, cluster: &[ClusterEntry], dir: &TempDir) -> Config {
         log_format: LogFormat::Text,
         log_level: slog::Level::Info,
         addresses: Addresses::default(),
-        web: Web { origins: Vec::new(), max_txn_ops: 128, pages_first: false },
+        web: Web {
+            origins: Vec::new(),
+            max_txn_ops: 128,
+            pages_first: false,
+            slow_request: Duration::ZERO,
+        },
         users: Users {
             tokens: TokenKind::Simple,
             token_ttl: Duration::from_secs(300),

@@ -19,12 +19,13 @@ use crate::{
         reads::{AnswerMemory, NoRoom, ReadThread},
     },
     machine::{EncodedRange, View, txn::has_write},
+    metrics::Trace,
     proto::{
         Compact,
         command::Op,
         etcdserverpb::{
             CompactionRequest, CompactionResponse, DeleteRangeRequest, PutRequest, RangeRequest,
-            TxnRequest,
+            TxnRequest, request_op,
         },
         outcome::Result as Is,
     },
@@ -72,6 +73,7 @@ impl Kv {
 
 impl Etcd {
     async fn range(&self, request: RangeRequest) -> Result<Response, Status> {
+        Trace::with(|trace| trace.set_key(&request.key));
         let view = self.view_for(&request).await?;
         let mut memory = None;
         loop {
@@ -132,6 +134,7 @@ impl Etcd {
     }
 
     async fn put(&self, request: PutRequest) -> Result<Response, Status> {
+        Trace::with(|trace| trace.set_key(&request.key));
         checks::put(&request)?;
         self.check_size(&request)?;
         match self.submit(Op::PutRequest(request)).await? {
@@ -144,6 +147,7 @@ impl Etcd {
     }
 
     async fn delete_range(&self, request: DeleteRangeRequest) -> Result<Response, Status> {
+        Trace::with(|trace| trace.set_key(&request.key));
         checks::delete_range(&request)?;
         self.check_size(&request)?;
         match self.submit(Op::DeleteRange(request)).await? {
@@ -156,6 +160,7 @@ impl Etcd {
     }
 
     async fn txn(&self, request: TxnRequest) -> Result<Response, Status> {
+        Trace::with(|trace| trace.set_key(first_key(&request)));
         checks::txn(&request, self.shared.limits.max_txn_ops)?;
         if !has_write(&request) {
             return self.read_txn(request).await;
@@ -271,6 +276,20 @@ impl Etcd {
         let memory = self.shared.reads.memory_in_time(answer.encoded_len(), time_limit).await;
         let memory = memory.map_err(|NoRoom| Error::Timeout)?;
         Ok(encoded_aside(with_memory(unary::answer(answer, Vec::new()), memory)).await)
+    }
+}
+
+/// Returns the key that stands for a transaction in the log.
+fn first_key(txn: &TxnRequest) -> &[u8] {
+    if let Some(compare) = txn.compare.first() {
+        return &compare.key;
+    }
+    match txn.success.first().and_then(|op| op.request.as_ref()) {
+        Some(request_op::Request::RequestRange(range)) => &range.key,
+        Some(request_op::Request::RequestPut(put)) => &put.key,
+        Some(request_op::Request::RequestDeleteRange(delete)) => &delete.key,
+        Some(request_op::Request::RequestTxn(txn)) => first_key(txn),
+        None => b"",
     }
 }
 

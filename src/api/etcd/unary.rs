@@ -29,6 +29,8 @@ use tonic::{
 };
 use tonic_prost::ProstCodec;
 
+use crate::metrics::Trace;
+
 /// Size of the header of a gRPC message: the compression flag and the length.
 pub(super) const HEAD_BYTES: usize = 5;
 
@@ -55,6 +57,7 @@ pub(super) async fn question<Q: Message + Default + 'static>(
         // Boxed, so that its future takes no space when the message arrives in one piece.
         return Box::pin(gather(first, body, encoding, most)).await;
     };
+    Trace::with(|trace| trace.request_bytes = Some(message.len() as u64));
     let question = Q::decode(message).map_err(|cause| Status::internal(cause.to_string()))?;
     // The body is read to its end, because HTTP/2 would reset a stream that is dropped before.
     while !body.is_end_stream() && next(&mut body).await?.is_some() {}
@@ -90,6 +93,7 @@ async fn gather<Q: Message + Default + 'static>(
     let mut questions = Streaming::new_request(decoder, body, encoding, Some(most));
     let question = questions.message().await?;
     let question = question.ok_or_else(|| Status::internal("Missing request message."))?;
+    Trace::with(|trace| trace.request_bytes = Some(question.encoded_len() as u64));
     questions.trailers().await?;
     Ok(question)
 }
@@ -114,6 +118,8 @@ pub(super) fn encoding(headers: &HeaderMap) -> Result<Option<CompressionEncoding
 
 /// Returns the response to a call: a message, followed by parts of it that are already encoded.
 pub(super) fn answer<M: Message + Unpin + 'static>(message: M, parts: Vec<Bytes>) -> Response {
+    let bytes = message.encoded_len() + parts.iter().map(Bytes::len).sum::<usize>();
+    Trace::with(|trace| trace.response_bytes = Some(bytes as u64));
     let parts = parts.into_iter();
     grpc(Body::new(Answer { message: Some(message), parts, ended: false }))
 }

@@ -1,0 +1,81 @@
+//! Rehearses a restore in a temporary directory.
+
+use std::{env, path::PathBuf};
+
+use super::{Report, check_file, contents, import, restore::check_hash};
+use crate::{
+    config::check_path,
+    error::Fatal,
+    machine::{Imported, Revisions, StateMachine},
+    node,
+    proto::etcdserverpb::RangeRequest,
+    storage::rocks::RocksEngine,
+};
+
+/// Peer URL of the copy's member, which never starts.
+const PEER_URL: &str = "http://127.0.0.1:12379";
+
+/// Options of `snapshot verify`.
+#[derive(Debug, Clone)]
+pub struct Verify {
+    /// Snapshot file, of metastore or of etcd.
+    pub file: PathBuf,
+    /// Directory for the copy; `None` is the system's directory for temporary files.
+    pub temp_dir: Option<PathBuf>,
+    /// Whether to accept a file without a checksum or with a wrong one.
+    pub skip_hash_check: bool,
+}
+
+impl Verify {
+    /// Restores the file, reads the whole copy, counts its keys and leases, and deletes it.
+    ///
+    /// # Errors
+    /// Fails if a restore would fail, or if the copy differs from the file.
+    pub fn run(self) -> Result<Report, Fatal> {
+        check_file(&self.file)?;
+        let parent = self.temp_dir.unwrap_or_else(env::temp_dir);
+        check_path("--temp-dir", &parent)?;
+        let dir = tempfile::Builder::new().prefix("metastore-verify-").tempdir_in(&parent);
+        let dir = dir.map_err(|cause| {
+            let what = format!("cannot create a directory in {}: {cause}", parent.display());
+            Fatal::new(what, "name another with --temp-dir")
+        })?;
+        if !self.skip_hash_check {
+            check_hash(&self.file)?;
+        }
+        let (reader, contents) = contents(&self.file)?;
+        let unchanged = Revisions { bump: 0, mark_compacted: false };
+        let (_, imported) = node::found_restored(&dir.path().join("1"), 1, PEER_URL, |engine| {
+            let imported = import(&self.file, engine, &reader, &contents, unchanged)?;
+            compare(engine, &imported).map(|()| imported)
+        })?;
+        let (file, Imported { revision, keys, leases, .. }) = (self.file.display(), imported);
+        Ok(format!("{file} can be restored: revision {revision}, {keys} keys, {leases} leases"))
+    }
+}
+
+/// Opens the copy as a member does, and compares its counts with those of the file.
+fn compare(engine: &RocksEngine, imported: &Imported) -> Result<(), Fatal> {
+    let machine = StateMachine::open(engine.clone())?;
+    let view = machine.view();
+    // Reads every record, the history included.
+    view.hash()?;
+    let all = RangeRequest {
+        key: "\0".into(),
+        range_end: "\0".into(),
+        count_only: true,
+        ..RangeRequest::default()
+    };
+    let remedy = "check the disk of --temp-dir, or take another snapshot file";
+    let counted = view.range(&all, u64::MAX)?;
+    let counted = counted.map_err(|_| Fatal::new("the restored copy refuses a read", remedy))?;
+    let found = (view.revision()?, counted.count.unsigned_abs(), view.leases()?.len() as u64);
+    let expected = (imported.revision, imported.keys, imported.leases);
+    if found == expected {
+        return Ok(());
+    }
+    let what = format!(
+        "revision, keys and leases are {expected:?} in the file, but {found:?} in the copy"
+    );
+    Err(Fatal::new(what, remedy))
+}
