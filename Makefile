@@ -54,7 +54,7 @@ export PROTOC ?= /opt/homebrew/opt/protobuf@21/bin/protoc
 endif
 endif
 
-.PHONY: help run cluster build test clients statements kubernetes products verify fix sim mutants bench chaos powercut diskfaults upgrade fixtures abuse fuzz clean deps
+.PHONY: help run cluster build release test clients statements kubernetes products verify fix sim mutants bench chaos powercut diskfaults upgrade fixtures abuse fuzz clean deps
 
 help: ## list all targets
 	@grep -E '^[a-z]+:.*##' Makefile | sed 's/:.*## /	/' | expand -t 10
@@ -73,6 +73,12 @@ QUICK = --package metastore --bin metastore --config .cargo/quick.toml
 run cluster: PARTS = $(if $(prebuilt),$(QUICK),--workspace --bins --test tidy)
 build: deps $(LEARNED) ## build the program (PROFILE=release for an optimised one, PROFILE=pgo for the fastest)
 	$(if $(LEARNED),RUSTFLAGS="$(RUSTFLAGS) $(USE_LEARNED)") $(CARGO) build --profile $(PROFILE) $(PARTS)
+
+release: ## build the archive, the .deb and the image's root in target/dist (needs micromamba or conda)
+	@scripts/release/clean-tree.sh
+	@scripts/deps.sh release
+	program=$$(scripts/release/program.sh "$(TARGET_DIR)/portable") && \
+	scripts/release/package.sh "$$program" "$(TARGET_DIR)/dist"
 
 %/learned.profdata: | deps
 	$(with_ccache) scripts/pgo.sh "$@"

@@ -3,7 +3,7 @@
 # for a client that tests use, and ccache so that RocksDB is compiled only once. Prints what it
 # installs, and asks no questions. Arguments add dependencies: `lint` rustfmt and clippy; `clients`
 # the third-party clients that tests run; `proof` the tools for network and disk faults, where they
-# can be installed; `guided` cargo-fuzz.
+# can be installed; `guided` cargo-fuzz; `release` the tools for packages.
 set -eu
 
 say() { echo "deps: $*" >&2; }
@@ -135,6 +135,20 @@ install_proof() {
         apt-get install -y -q --no-install-recommends $packages || say "could not install$packages"
 }
 
+install_release() {
+    have dpkg-deb || fail "releases are built on Debian or Ubuntu"
+    packages=
+    have jq || packages="$packages jq"
+    have objdump || packages="$packages binutils"
+    any /usr/share/ca-certificates/mozilla || packages="$packages ca-certificates"
+    if [ -z "$packages" ]; then return 0; fi
+    say "installing$packages"
+    as_root apt-get update -q || say "apt-get update failed; trying with the lists there are"
+    # shellcheck disable=SC2086 # a list of words
+    as_root env DEBIAN_FRONTEND=noninteractive \
+        apt-get install -y -q --no-install-recommends $packages
+}
+
 have cargo || fail "cargo is missing: see https://rustup.rs"
 if [ "$(uname -s)" = Darwin ]; then
     install_macos
@@ -147,5 +161,6 @@ case "${1:-}" in
     lint) install_lint ;;
     clients) install_clients ;;
     proof) install_proof ;;
+    release) install_release ;;
     guided) have cargo-fuzz || { say "installing cargo-fuzz"; cargo install --locked cargo-fuzz; } ;;
 esac

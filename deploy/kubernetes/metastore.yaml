@@ -180,8 +180,8 @@ spec:
   resources:
     requests: {storage: 50Gi}
 ---
-# Saves a snapshot every night, then deletes those that are older than two weeks. If the first step
-# fails, nothing is deleted. Copy the files to another place as well.
+# Saves a snapshot every night, and keeps the newest 14. If saving fails, nothing is deleted.
+# Copy the files to another place as well.
 apiVersion: batch/v1
 kind: CronJob
 metadata:
@@ -193,6 +193,8 @@ spec:
   jobTemplate:
     spec:
       backoffLimit: 3
+      # A job that hangs would keep the next from starting.
+      activeDeadlineSeconds: 21600
       template:
         metadata:
           labels: {app.kubernetes.io/name: metastore-snapshot}
@@ -206,29 +208,19 @@ spec:
             runAsGroup: 10001
             fsGroup: 10001
             seccompProfile: {type: RuntimeDefault}
-          initContainers:
+          containers:
             - name: save
-              image: &image metastore:0.1.0
-              # The name of the pod makes that of the file unique.
-              args: [snapshot, save, /snapshots/$(POD_NAME).db]
+              image: metastore:0.1.0
+              args: [snapshot, save, --dir, /snapshots, --keep, "14"]
               env:
-                - name: POD_NAME
-                  valueFrom:
-                    fieldRef: {fieldPath: metadata.name}
                 # With users, add METASTORE_USER and METASTORE_PASSWORD from a secret.
                 - {name: METASTORE_ENDPOINT, value: "http://metastore:12380"}
-              securityContext: &container
+              securityContext:
                 allowPrivilegeEscalation: false
                 readOnlyRootFilesystem: true
                 capabilities: {drop: [ALL]}
-              volumeMounts: &mounts
+              volumeMounts:
                 - {name: snapshots, mountPath: /snapshots}
-          containers:
-            - name: delete-old
-              image: *image
-              command: [find, /snapshots, -name, "*.db", -mtime, "+14", -delete]
-              securityContext: *container
-              volumeMounts: *mounts
           volumes:
             - name: snapshots
               persistentVolumeClaim: {claimName: metastore-snapshots}
