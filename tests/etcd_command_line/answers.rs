@@ -10,7 +10,9 @@ use tonic::{Code, client::Grpc, codegen::http::uri::PathAndQuery, transport::Cha
 use tonic_prost::ProstCodec;
 
 use crate::{
-    Place, Running, member,
+    Place, Running,
+    authority::Authority,
+    member,
     process::{DEADLINE, Endpoint, eventually, free_port},
     url, wait_for,
 };
@@ -107,6 +109,8 @@ async fn a_raised_alarm_is_named_again_and_listed_for_any_member() {
         let request = json!({"action": action, "memberID": id, "alarm": "NOSPACE"});
         let answer = member.call("maintenance/alarm", request).await;
         assert_eq!(answer["alarms"], json!([{"memberID": "5", "alarm": "NOSPACE"}]), "{action}");
+        let status = member.call("maintenance/status", json!({})).await;
+        assert_eq!(status["errors"][0] == "memberID:5 alarm:NOSPACE", action != "DEACTIVATE");
     }
     for action in ["ACTIVATE", "GET"] {
         let answer = member.call("maintenance/alarm", json!({"action": action})).await;
@@ -206,4 +210,25 @@ async fn a_serializable_read_after_a_crash_waits_for_the_log_to_be_replayed() {
         (answer.status == 200).then(|| answer.json())
     });
     assert_eq!(first.await["count"], "1");
+}
+
+#[tokio::test]
+async fn a_certificate_serves_as_the_public_key_for_tokens() {
+    let place = Place::new();
+    let authority = Authority::new(place.0.path(), "ca");
+    let files = authority.issue("tokens", |_| {});
+    let flag = format!("--auth-token=jwt,sign-method=ES384,priv-key={},pub-key=", files.key());
+    let unrelated = format!("{} {flag}{}", member::alone(&member::free_url()), authority.file());
+    member::assert_refused(place.with_flags(&unrelated), 1, "do not belong together");
+    let mut member = Served::alone(&format!("--bcrypt-cost=4 {flag}{}", files.cert())).await;
+    member.client.user_add("root", "secret", None).await.expect("a user");
+    member.client.user_grant_role("root", "root").await.expect("a role");
+    member.client.auth_enable().await.expect("users are on");
+    let login =
+        member.call("auth/authenticate", json!({"name": "root", "password": "secret"})).await;
+    for (token, status) in [(login["token"].as_str().expect("a token"), 200), ("a.b.c", 401)] {
+        let answer =
+            member.call_with(("Grpc-Metadata-token", token), "kv/put", json!({"key": "YQ=="}));
+        assert_eq!(answer.await.0, status, "{token}");
+    }
 }

@@ -15,7 +15,9 @@ use aws_lc_rs::{
     signature::{self, EcdsaKeyPair, Ed25519KeyPair, KeyPair as _, RsaKeyPair, UnparsedPublicKey},
 };
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
-use rustls::pki_types::{PrivateKeyDer, SubjectPublicKeyInfoDer, pem::PemObject as _};
+use rustls::pki_types::{
+    CertificateDer, PrivateKeyDer, SubjectPublicKeyInfoDer, pem::PemObject as _,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::{config::JwtOptions, error::Fatal};
@@ -260,8 +262,16 @@ fn verifier(kind: KeyKind, path: &Path) -> Result<Verifier, Fatal> {
         let what = "the sign-method in --auth-token has no public key";
         return Err(Fatal::new(what, "name the file with the secret as priv-key"));
     }
-    let key = SubjectPublicKeyInfoDer::from_pem_slice(&pem).map_err(|_| unfit(path, "public"))?;
-    Ok(Verifier::Public(unparsed(kind, key.to_vec())))
+    let key = SubjectPublicKeyInfoDer::from_pem_slice(&pem).ok().map(|key| key.to_vec());
+    let key = key.or_else(|| certified_key(&pem)).ok_or_else(|| unfit(path, "public"))?;
+    Ok(Verifier::Public(unparsed(kind, key)))
+}
+
+/// Returns the public key in a certificate. As in etcd, its issuer and its dates do not matter.
+fn certified_key(pem: &[u8]) -> Option<Vec<u8>> {
+    let der = CertificateDer::from_pem_slice(pem).ok()?;
+    let (_, certificate) = x509_parser::parse_x509_certificate(&der).ok()?;
+    Some(certificate.public_key().raw.to_vec())
 }
 
 fn public_key(kind: KeyKind, signer: &Signer) -> UnparsedPublicKey<Vec<u8>> {

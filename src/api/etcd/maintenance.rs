@@ -98,8 +98,10 @@ impl Maintenance for Etcd {
         if status.leader_id == 0 {
             errors.push(Error::NoLeader.text().to_owned());
         }
+        // Earlier releases of etcd end the text with a space, and 3.7 does not.
+        let end = if self.is_started_as_etcd() { "" } else { " " };
         errors.extend(self.handle().alarms().alarms.iter().map(|alarm| {
-            format!("memberID:{} alarm:{} ", alarm.member_id, alarm.alarm().as_str_name())
+            format!("memberID:{} alarm:{}{end}", alarm.member_id, alarm.alarm().as_str_name())
         }));
         Ok(Response::new(StatusResponse {
             header: Some(self.header(status.revision)),
