@@ -181,7 +181,7 @@ async fn etcd_health_and_version_endpoints_answer_where_no_key_exists() {
     let status = port.post("/v3/maintenance/status", "{}").await.is(200).json();
     assert_eq!(
         version,
-        json!({"etcdserver": status["version"], "etcdcluster": status["version"],
+        json!({"etcdserver": status["version"], "etcdcluster": status["storageVersion"],
                "storage": status["storageVersion"]})
     );
     let healthy = json!({"health": "true", "reason": ""});
