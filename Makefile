@@ -88,7 +88,7 @@ test: deps ## run all tests; those with third-party clients need `make clients` 
 		$(CARGO) test --workspace
 	$(MAKE) --no-print-directory mutants
 
-clients: ## install the third-party clients that tests use (etcdctl, Python, Node)
+clients: ## install the third-party clients that tests use (etcdctl, Python, Node, Chromium)
 	@scripts/deps.sh clients
 	tests/clients/install.sh "$(CLIENTS)"
 

@@ -105,12 +105,13 @@ install_lint() {
 }
 
 install_clients() {
-    have apt-get || fail "please install etcd, etcdctl, python3 with venv, node and npm"
+    have apt-get || fail "please install etcd, etcdctl, python3 with venv, node, npm and chromium"
     packages=
     have etcd || packages="$packages etcd-server"
     have etcdctl || packages="$packages etcd-client"
     python3 -c 'import ensurepip, venv' 2>/dev/null || packages="$packages python3-venv"
     have npm || packages="$packages nodejs npm"
+    have chromium || have google-chrome || packages="$packages chromium fonts-dejavu-core"
     if [ -z "$packages" ]; then return 0; fi
     say "installing$packages"
     as_root apt-get update -q || say "apt-get update failed; trying with the lists there are"

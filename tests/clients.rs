@@ -1,4 +1,4 @@
-//! Runs unmodified third-party etcd clients against three nodes.
+//! Runs unmodified third-party etcd clients, and a browser, against three nodes.
 //!
 //! The tests find `etcdctl` on the path. The Python clients and the Node client are in the
 //! directory that the environment variable `METASTORE_TEST_CLIENTS` names;
@@ -21,7 +21,7 @@ use std::{env, path::PathBuf, process::Command, time::Duration};
 use process::{Cluster, skipped};
 
 /// Maximum time that a client may take for all its steps.
-const PATIENCE: Duration = Duration::from_secs(120);
+const PATIENCE: Duration = Duration::from_secs(300);
 
 /// Reason that a skipped test reports.
 const NOT_INSTALLED: &str = "it is not installed; see tests/clients/install.sh";
@@ -93,4 +93,18 @@ async fn node_client_etcd3_completes_its_steps() {
     command.arg(script);
     steps(command, endpoints.collect()).await;
     cluster.assert_same_state().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn web_page_completes_its_steps_in_chromium() {
+    let path = env::var_os("PATH").unwrap_or_default();
+    let browser = env::split_paths(&path)
+        .flat_map(|dir| ["chromium", "google-chrome"].map(|name| dir.join(name)))
+        .find(|program| program.is_file());
+    let (Some(browser), Some(script)) = (browser, installed("page.mjs")) else {
+        return skipped("the web page in Chromium", NOT_INSTALLED);
+    };
+    let mut command = metastore_harness::clean_command("node");
+    command.arg(script).arg(env!("CARGO_BIN_EXE_metastore")).arg(browser);
+    steps(command, Vec::new()).await;
 }

@@ -35,6 +35,8 @@ mod txn;
 mod users;
 #[path = "http/watching.rs"]
 mod watching;
+#[path = "http/web_page.rs"]
+mod web_page;
 
 mod process;
 

@@ -98,6 +98,8 @@ async fn every_route_needs_the_permissions_of_the_table() {
         (&post, "/-/compact", r#"{"revision":1}"#, [401, 403, 204]),
         (&get, "/-/hash", "", [401, 403, 200]),
         (&post, "/4", "http://127.0.0.1:1", [401, 403, 201]),
+        (&get, "/-/ui", "", [200; 3]),
+        (&get, "/?watch&prefix", "", [401, 403, 200]),
         (&get, "/-/health", "", [200; 3]),
         (&get, "/-/metrics", "", [200; 3]),
         (&get, "/readyz", "", [200; 3]),

@@ -1,7 +1,7 @@
 #!/bin/sh
 # Installs the clients that tests/clients.rs runs, into the given directory: two Python clients in a
-# virtual environment, and a Node client. Existing installations remain. Etcdctl is a package of the
-# system.
+# virtual environment, a Node client and a browser driver. Existing installations remain. Etcdctl
+# and Chromium are packages of the system.
 set -eu
 
 if [ $# -ne 1 ]; then
@@ -20,4 +20,4 @@ if [ ! -d node_modules/etcd3 ] || ! cmp -s "$here/package.json" package.json; th
     cp "$here/package.json" package.json
     npm install --silent --no-audit --no-fund
 fi
-cp "$here/client.py" "$here/gateway_client.py" "$here/client.js" .
+cp "$here/client.py" "$here/gateway_client.py" "$here/client.js" "$here"/page*.mjs .

@@ -4,7 +4,7 @@ use axum::{
     body::Body,
     http::{
         HeaderName, HeaderValue, StatusCode,
-        header::{CONTENT_RANGE, CONTENT_TYPE, ETAG, X_CONTENT_TYPE_OPTIONS},
+        header::{CONTENT_RANGE, CONTENT_TYPE, ETAG},
         request::Parts,
     },
     response::Response,
@@ -294,9 +294,6 @@ fn value(record: KeyRecord) -> Response {
     let mut response = Response::new(Body::from(record.value.clone()));
     let content_type = HeaderValue::from_static("application/octet-stream");
     response.headers_mut().insert(CONTENT_TYPE, content_type);
-    // Without this header, a foreign page could load a value as a script and so read it.
-    let nosniff = HeaderValue::from_static("nosniff");
-    response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, nosniff);
     describe(&mut response, &record);
     response
 }

@@ -18,6 +18,7 @@ mod response;
 mod scrape;
 mod target;
 mod txn;
+mod ui;
 mod watching;
 
 use std::{ops::Deref, sync::Arc};
@@ -35,7 +36,7 @@ use tokio::sync::Semaphore;
 use super::{
     Limits, Routed,
     auth::{Credentials, Denials, Identities, ReadGrant, Requester, Unidentified},
-    http::target::{Needs, Target},
+    http::target::{Needs, Operation, Target},
     reads::{AnswerMemory, NoRoom, ReadSlot, Reads, stop_node},
 };
 use crate::{
@@ -253,13 +254,15 @@ pub(super) fn answer(api: &Api, request: Request) -> impl Future<Output = Routed
             _ if api.pages_first && pages::is_reserved(head.uri.path()) => {
                 ("none", Box::pin(pages::answer_reserved(api, &head)).await)
             }
+            Ok(Target::Root) if ui::is_visit(&head) => (Operation::Ui.route(), Ok(ui::redirect())),
             Ok(target) if api.handle.auth_stamp() == 0 => {
                 (target.route(), dispatch(api, target, &head, body).await)
             }
             Ok(target) => (target.route(), Box::pin(permitted(api, target, &head, body)).await),
             Err(refusal) => ("none", Err(refusal)),
         };
-        let response = answer.unwrap_or_else(IntoResponse::into_response);
+        let mut response = answer.unwrap_or_else(IntoResponse::into_response);
+        ui::adapt_challenge(&head, &mut response);
         let route = response.extensions().get().map_or(route, |RouteLabel(stream)| stream);
         (response, route)
     }
@@ -274,6 +277,8 @@ async fn permitted(
     body: Body,
 ) -> Result<Response, Refusal> {
     let needs = match target.needs(&head.method) {
+        // The page holds no data, and has the form for signing in.
+        needs if target == Target::Operation(Operation::Ui) => needs,
         Needs::Nothing | Needs::Optional if api.has_metrics_port => Needs::User,
         needs => needs,
     };
@@ -344,7 +349,7 @@ async fn dispatch(
         (Target::Key(key), &Method::GET | &Method::HEAD) => {
             match pages::answer(api, &key, head).await {
                 Some(page) => Ok(page),
-                None => keys::get(api, key, head).await,
+                None => keys::get(api, key, head).await.map(ui::inert),
             }
         }
         (Target::Key(key), &Method::PUT) => keys::put(api, key, head, body).await,
@@ -352,7 +357,9 @@ async fn dispatch(
         (Target::Key(key), &Method::POST) if target::is_decimal(&key) => {
             members::add_by_url(api, &key, head, body).await
         }
-        (Target::Root, &Method::GET | &Method::HEAD) => keys::get(api, Bytes::new(), head).await,
+        (Target::Root, &Method::GET | &Method::HEAD) => {
+            keys::get(api, Bytes::new(), head).await.map(ui::inert)
+        }
         (Target::Root, _) => Err(Refusal::empty_key()),
         (Target::Txn, &Method::POST) => txn::answer(api, head, body).await,
         (Target::Compact, &Method::POST) => operations::compact(api, head, body).await,

@@ -15,6 +15,7 @@ use super::{
     response::{REVISION, bodiless},
     scrape::{self, Form},
     target::Operation,
+    ui,
 };
 use crate::{
     metrics::NodeStatus,
@@ -37,6 +38,7 @@ pub(super) async fn answer(
             let overview = Box::pin(api.handle.overview(&api.metrics)).await?;
             Ok(json(StatusCode::OK, &overview))
         }
+        Operation::Ui => Ok(ui::page()),
         Operation::Health => Ok(health(api).await),
         // Any response proves that the process is alive.
         Operation::Livez => Ok(text("text/plain; charset=utf-8", "ok\n")),

@@ -34,6 +34,7 @@ pub(crate) fn is_for_operators(raw_path: &str) -> bool {
                 | "leader"
                 | "status"
                 | "cluster"
+                | "ui"
                 | "metrics"
                 | "health"
                 | "livez"
@@ -92,6 +93,7 @@ pub(super) enum Needs {
 pub(super) enum Operation {
     Status,
     Cluster,
+    Ui,
     Health,
     Livez,
     Readyz,
@@ -110,6 +112,7 @@ impl Operation {
         match self {
             Self::Status => "/-/status",
             Self::Cluster => "/-/cluster",
+            Self::Ui => "/-/ui",
             Self::Health => "/-/health",
             Self::Livez => "/-/livez",
             Self::Readyz => "/-/readyz",
@@ -150,6 +153,7 @@ impl Target {
             ["leases", id, "keepalive"] if !id.is_empty() => Self::KeepAlive(lease_id(id)?),
             ["status"] => Self::Operation(Operation::Status),
             ["cluster"] => Self::Operation(Operation::Cluster),
+            ["ui"] | ["ui", ""] => Self::Operation(Operation::Ui),
             ["health"] => Self::Operation(Operation::Health),
             ["livez"] => Self::Operation(Operation::Livez),
             ["readyz"] => Self::Operation(Operation::Readyz),
@@ -190,6 +194,7 @@ impl Target {
         let is_read = matches!(*method, Method::GET | Method::HEAD);
         match self {
             Self::Operation(operation) if operation.is_for_monitoring() => Needs::Nothing,
+            Self::Operation(Operation::Ui) => Needs::Nothing,
             Self::Key(key) if is_read && is_page(key) => Needs::Optional,
             // etcd's raftexample adds members under numeric keys.
             Self::Key(_) if *method == Method::POST => Needs::Admin,

@@ -1,0 +1,284 @@
+// Right half of the Keys view: one key with its history, the editor, and leases.
+//
+// Every write is conditional on the version that the user has seen.
+
+/** Size in bytes beyond which typing in a text area lags. Larger values are replaced from a file. */
+const MAX_EDITED = 256 << 10;
+const HISTORY_PAGE = 10;
+
+const nextDetailSignal = superseding();
+
+/** Whether the editor holds changes that are not saved. */
+let hasDraft = false;
+
+const mayDropDraft = () => !hasDraft || confirm("Discard your changes?");
+
+function showDetail(title, actions, ...content) {
+  hasDraft = false;
+  const heading = set(el("h2.grow", title), { tabIndex: -1 });
+  fill($("detail"), el("div.bar", heading, actions), ...content);
+  if (document.activeElement !== $("search")) heading.focus();
+}
+
+/** Returns a key as it is, or as it was at a revision. Returns null if it does not exist. */
+async function readKey(key, { revision, ...options } = {}) {
+  // Either option keeps a missing key such as "health" from being answered with etcd's page.
+  const query = revision ? `revision=${revision}` : "consistency=linearizable";
+  const response = await request(`${keyPath(key)}?${query}`, { ...options, accept: [404] });
+  const bytes = new Uint8Array(await response.arrayBuffer());
+  if (!response.ok) return null;
+  const header = (name) => response.headers.get(`x-metastore-${name}`);
+  return {
+    bytes,
+    revision: Number(header("mod-revision")),
+    created: header("create-revision"),
+    version: header("version"),
+    lease: header("lease"),
+  };
+}
+
+/** Shows a key. The history of a deleted key begins at `lastSeen`, a revision at which it existed. */
+async function openKey(key, lastSeen) {
+  const signal = nextDetailSignal();
+  showCurl(keyPath(key));
+  showDetail(showKey(key), []);
+  const current = await readKey(key, { signal });
+  const actions = mayWrite(key)
+    ? [
+        button(current ? "Edit" : "Create", () => openEditor(key, current)),
+        current && button("Delete", () => reviewWrite(key, current, null), { className: "danger" }),
+      ]
+    : el("span.badge", "read only");
+  const content = current
+    ? [keyFacts(current), valueView(current.bytes)]
+    : el("p.notice.warn", "This key does not exist.");
+  const list = el("ul.rows");
+  showDetail(showKey(key), actions, content, el("h3", "History"), list);
+  await loadHistory(list, { key, current, signal }, current ? current.revision - 1 : lastSeen);
+}
+
+function keyFacts({ bytes, revision, created, version, lease }) {
+  return facts({
+    Size: showSize(bytes.length),
+    Revision: revision,
+    "First revision": created,
+    Version: version,
+    Lease: lease ? link(`#leases/${lease}`, lease) : "none",
+  });
+}
+
+/** Appends versions from `revision` backwards. Each is read at the revision before its successor. */
+async function loadHistory(list, subject, revision) {
+  const { key, signal } = subject;
+  try {
+    for (let left = HISTORY_PAGE; left > 0; left--) {
+      const old = revision && (await readKey(key, { revision, signal, method: "HEAD" }));
+      if (!old) return list.append(historyEnd(subject, revision));
+      list.append(historyRow(subject, old));
+      revision = old.revision - 1;
+    }
+  } catch (error) {
+    if (error.status === 400) throw new Error(`There is no revision ${revision} yet.`);
+    if (error.status !== 410) throw error;
+    return list.append(el("li.muted", "Earlier history was compacted."));
+  }
+  const more = el(
+    "li",
+    button("Show older versions", () => continueHistory(more, subject, revision)),
+  );
+  list.append(more);
+}
+
+/** Replaces the last row of the history with the versions from `revision` backwards. */
+async function continueHistory(row, subject, revision) {
+  await loadHistory(row.parentNode, subject, revision);
+  row.nextSibling.querySelector("button")?.focus();
+  row.remove();
+}
+
+/** Returns the row for a gap in the history. Reads cannot see across a deletion, so it asks. */
+function historyEnd(subject, revision) {
+  const number = set(el("input"), { type: "number", min: 1, required: true });
+  const form = el(
+    "form.bar.fields",
+    el("label.grow", "A revision before it was deleted", number),
+    el("button", "Look up"),
+  );
+  const text = `${revision ? `No such key at revision ${revision}. ` : ""}Look further back`;
+  const row = el("li", el("details", el("summary.muted", text), form));
+  form.onsubmit = guarded(() => continueHistory(row, subject, number.valueAsNumber));
+  return row;
+}
+
+function historyRow({ key, current }, { revision, version }) {
+  const read = async () => (await readKey(key, { revision })).bytes;
+  return el(
+    "li.bar",
+    el("span.grow", `Revision ${revision} `, el("span.muted", `version ${version}`)),
+    button("View", async () =>
+      openDialog(`${showKey(key)} at revision ${revision}`, valueView(await read())),
+    ),
+    mayWrite(key) &&
+      button("Put this version back", async () => reviewWrite(key, current, await read())),
+  );
+}
+
+/** Returns a text area and a function for its bytes, or null if a text area would alter the value. */
+function textEditor(bytes) {
+  const text = bytes.length <= MAX_EDITED ? decode(bytes) : null;
+  if (text === null) return null;
+  const area = set(el("textarea"), {
+    value: text,
+    rows: 14,
+    spellcheck: false,
+    ariaLabel: "Value",
+  });
+  area.oninput = () => (hasDraft = true);
+  // Text areas turn every line end into LF.
+  const typed = () => (text.includes("\r\n") ? area.value.replaceAll("\n", "\r\n") : area.value);
+  return typed() === text ? { area, bytes: () => encoder.encode(typed()) } : null;
+}
+
+/** Opens the editor. `key` is null for a new key, `current` for a key that does not exist. */
+function openEditor(key, current) {
+  nextDetailSignal();
+  const name = set(el("input"), {
+    required: key === null,
+    spellcheck: false,
+    autocapitalize: "off",
+  });
+  const ttl = set(el("input"), {
+    type: "number",
+    min: 1,
+    placeholder: current?.lease ? "Keep the lease" : "Forever",
+  });
+  const file = set(el("input"), { type: "file" });
+  const editor = textEditor(current?.bytes ?? new Uint8Array());
+  file.onchange = () => editor && set(editor.area, { disabled: file.files.length > 0 });
+  const review = async () => {
+    if (!name.reportValidity() || !ttl.reportValidity()) return;
+    const [chosen] = file.files;
+    if (chosen?.size > 16 << 20) throw new Error("The file is larger than any value may be.");
+    const bytes = chosen
+      ? new Uint8Array(await chosen.arrayBuffer())
+      : (editor?.bytes() ?? current.bytes);
+    reviewWrite(key ?? toKey(name.value.trim()), current, bytes, { ttl: ttl.valueAsNumber });
+  };
+  const note = `This value is binary, has mixed line ends, or is larger than ${showSize(MAX_EDITED)}. Download it, and choose the changed file here.`;
+  showDetail(
+    key === null ? "New key" : showKey(key),
+    [],
+    key === null && el("label", "Key", name),
+    editor?.area ?? el("p.notice.warn", note),
+    el("div.grid", el("label", "Replace with a file", file), el("label", "Seconds to live", ttl)),
+    el(
+      "div.bar",
+      button("Review changes", review, { className: "primary" }),
+      button("Cancel", route),
+    ),
+  );
+  $("detail").querySelector("input, textarea").focus();
+}
+
+/**
+ * Shows the difference that a write makes, and writes once the user agrees. `bytes` is null for a
+ * deletion. If the key is no longer `current`, shows both versions and asks again.
+ */
+function reviewWrite(key, current, bytes, { ttl, lostRace } = {}) {
+  const method = bytes ? "PUT" : "DELETE";
+  const [header, tag] = current ? ["If-Match", `"${current.revision}"`] : ["If-None-Match", "*"];
+  let path = keyPath(key);
+  if (ttl) path += `?ttl=${ttl}`;
+  // A plain PUT would detach the key from its lease.
+  else if (bytes && current?.lease) path += `?lease=${current.lease}`;
+  const write = async () => {
+    const response = await request(path, {
+      method,
+      headers: { [header]: tag },
+      body: bytes,
+      accept: [412],
+    });
+    if (!response.ok) {
+      const theirs = await readKey(key);
+      if (theirs || bytes) return reviewWrite(key, theirs, bytes, { ttl, lostRace: true });
+    }
+    $("dialog").close();
+    announce(`${bytes ? "Saved" : "Deleted"} ${showKey(key)}`);
+    hasDraft = false;
+    history.replaceState(null, "", keyHash(key) + (bytes ? "" : `@${current.revision}`));
+    guarded(refresh)();
+  };
+  const [before, after] = [current?.bytes, bytes].map((value) => value ?? new Uint8Array());
+  const breaksJson = bytes && isJson(decode(before)) && !isJson(decode(after));
+  const body = bytes ? ["--data-binary", "@value.bin"] : [];
+  const verb = bytes ? "Save" : "Delete";
+  openDialog(
+    lostRace ? `Somebody else changed ${showKey(key)}` : `${verb} ${showKey(key)}?`,
+    [
+      lostRace && bothVersions(current, bytes),
+      breaksJson && el("p.notice.warn", "The present value is JSON, and the new one is not."),
+      diffView(before, after),
+      el("p.muted", el("code", curl(path, "-X", method, "-H", `${header}: ${tag}`, ...body))),
+    ],
+    button(lostRace ? `${verb} anyway` : verb, write, { className: "primary" }),
+  );
+}
+
+function bothVersions(theirs, bytes) {
+  const side = (title, value) =>
+    set(el("section", el("h3", title), value ? valueView(value) : el("p.muted", "Deleted")), {
+      ariaLabel: title,
+    });
+  return el(
+    "div.stack",
+    el("p.notice.warn", "Your change was not written."),
+    el("div.grid", side("Their version", theirs?.bytes), side("Your version", bytes)),
+    el("h3", "From theirs to yours"),
+  );
+}
+
+async function openLeases() {
+  showCurl("/-/leases");
+  showDetail("Leases", []);
+  const { leases } = await requestJson("/-/leases", { signal: nextDetailSignal() });
+  const row = ({ id, ttl }) =>
+    el("li.bar", link(`#leases/${id}`, id), el("span.muted", `granted for ${showDuration(ttl)}`));
+  showDetail("Leases", [], el("p.muted", count(leases.length, "lease")), pagedList(leases, row));
+}
+
+async function openLease(id) {
+  const path = `/-/leases/${id}`;
+  showCurl(path);
+  showDetail(`Lease ${id}`, []);
+  const lease = await requestJson(path, { signal: nextDetailSignal() });
+  const keys = lease.keys.map((line) => keyField(line));
+  const renew = async () => {
+    await request(`${path}/keepalive`, { method: "POST" });
+    await openLease(id);
+  };
+  const revoke = async () => {
+    await request(path, { method: "DELETE" });
+    $("dialog").close();
+    history.replaceState(null, "", "#leases");
+    guarded(refresh)();
+  };
+  const ask = () =>
+    openDialog(
+      `Revoke lease ${id}?`,
+      el("p", `This deletes ${count(keys.length, "key")}.`),
+      button("Revoke", revoke, { className: "primary" }),
+    );
+  showDetail(
+    `Lease ${id}`,
+    keys.every(mayWrite) && [
+      button("Renew", renew),
+      button("Revoke", ask, { className: "danger" }),
+    ],
+    facts({
+      Granted: showDuration(lease.ttl),
+      Remaining: showDuration(lease.remaining),
+      Keys: keys.length,
+    }),
+    pagedList(keys, (key) => el("li", link(keyHash(key), showKey(key)))),
+  );
+}

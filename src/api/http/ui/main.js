@@ -1,0 +1,84 @@
+// Routing and start. The fragment names the view: #cluster, #keys/KEY@REVISION, #leases/ID or #live.
+
+const nextViewSignal = superseding();
+let shownHash = location.hash;
+
+/** Stops the present view, and shows the one that the fragment names. */
+async function route() {
+  if (!mayDropDraft()) return history.replaceState(null, "", shownHash);
+  hasDraft = false;
+  shownHash = location.hash;
+  const [, name, subject, lastSeen] = /^#(\w+)\/?([^@]*)(?:@(\d+))?$/.exec(shownHash) ?? [];
+  const view = ["keys", "leases"].includes(name) ? "keys" : name === "live" ? "live" : "cluster";
+  const isEntered = $(view).hidden;
+  for (const section of document.querySelectorAll("main > section"))
+    section.hidden = section.id !== view;
+  for (const anchor of document.querySelectorAll("nav a"))
+    anchor.ariaCurrent = [`#${view}`, shownHash].includes(anchor.hash);
+  document.title = `${$(`${view}-title`).textContent} · metastore`;
+  $("dialog").close();
+  nextDetailSignal();
+  const signal = nextViewSignal();
+  if (view !== "keys") nextTreeSignal();
+  if (view === "cluster") return runCluster(signal);
+  if (view === "live") return runLive(signal);
+  if (isEntered) guarded(showTree)();
+  if (name === "leases") return /^-?\d+$/.test(subject) ? openLease(subject) : openLeases();
+  if (subject) return openKey(unescapeKey(subject), Number(lastSeen));
+  showCurl(levelPath(typedKey()));
+  fill($("detail"), el("p.muted", "Choose a key to see its value and its history."));
+}
+
+/** Reads the present view again. Leaves a draft alone. */
+function refresh() {
+  return Promise.all([!$("keys").hidden && showTree(), !hasDraft && route()]);
+}
+
+$("login-form").onsubmit = async (event) => {
+  event.preventDefault();
+  try {
+    await signIn($("user").value.trim(), $("password").value);
+  } catch (error) {
+    return fill($("login-problem"), error.message.replace("etcdserver: ", ""));
+  }
+  $("login-form").reset();
+  fill($("login-problem"));
+  $("login").close();
+  $("new-key").hidden = session.grants?.every((grant) => !grant.writes) ?? false;
+  $("live-prefix").value ||= showKey(readable().prefixes[0] ?? "");
+  resetLive();
+  guarded(refresh)();
+};
+
+$("search").oninput = guarded(() => {
+  showCurl(levelPath(typedKey()));
+  return showTree();
+});
+$("search-form").onsubmit = guarded(searchKeys);
+$("tree").onkeydown = moveInTree;
+$("refresh").onclick = guarded(refresh);
+$("new-key").onclick = guarded(() => mayDropDraft() && openEditor(null, null));
+$("show-leases").onclick = guarded(() => {
+  history.pushState(null, "", "#leases");
+  return route();
+});
+
+$("live-filter").oninput = drawLive;
+$("live-prefix").onchange = guarded(() => {
+  resetLive();
+  return route();
+});
+$("pause").onclick = guarded(() => {
+  live.isPaused = !live.isPaused;
+  return route();
+});
+
+$("copy").onclick = () => {
+  getSelection().selectAllChildren($("curl"));
+  // Unlike navigator.clipboard, this also works on pages without TLS.
+  if (document.execCommand("copy")) announce("Copied");
+};
+
+addEventListener("beforeunload", (event) => hasDraft && event.preventDefault());
+addEventListener("hashchange", guarded(route));
+guarded(route)();

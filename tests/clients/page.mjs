@@ -1,0 +1,330 @@
+// Drives the web page in headless Chromium, over a playground of three members.
+//
+// usage: node page.mjs METASTORE CHROMIUM
+// docs/web-page.md describes the variables PAGE_KEYS, PAGE_SHOTS and PAGE_SOURCES.
+
+import assert from "node:assert/strict";
+import { serveSources, startBrowser, startPlayground } from "./page_setup.mjs";
+
+const { PAGE_KEYS = 100_000, PAGE_SHOTS, PAGE_SOURCES } = process.env;
+const { members, stop } = await startPlayground(process.argv[2]);
+const [{ url }] = members;
+const browser = await startBrowser(process.argv[3]);
+const context = await browser.newContext({ viewport: { width: 1180, height: 720 } });
+if (PAGE_SOURCES) await serveSources(context, PAGE_SOURCES);
+const page = await context.newPage();
+
+/** Uncaught errors, violations of the policy, and requests to other hosts. */
+const faults = [];
+page.on("pageerror", (error) => faults.push(error.stack));
+page.on(
+  "console",
+  (line) => /Security Policy|Trusted/.test(line.text()) && faults.push(line.text()),
+);
+page.on("request", (sent) => new URL(sent.url()).origin === url || faults.push(sent.url()));
+
+async function send(method, path, body) {
+  const response = await fetch(`${url}/${path}`, { method, body });
+  const bytes = Buffer.from(await response.arrayBuffer());
+  assert(response.ok, `${method} ${path}: ${bytes.subarray(0, 200)}`);
+  return bytes;
+}
+
+const put = (path, value) => send("PUT", path, value);
+const get = async (path) => String(await send("GET", path));
+const post = (path, body) => send("POST", path, JSON.stringify(body));
+const role = (kind, name) => page.getByRole(kind, { name, exact: true });
+const click = (name) => role("button", name).first().click();
+const see = (selector, hasText) => page.locator(selector, { hasText }).first().waitFor();
+const visit = (hash) => page.goto(`${url}/-/ui#${hash}`);
+const config = (pool) => JSON.stringify({ host: "db.internal", pool, tls: true }, null, 2);
+
+/** Writes numbered keys, a hundred in each revision. */
+async function putMany(prefix, total) {
+  let next = 0;
+  const operation = () => ({ put: { key: prefix + String(next++).padStart(7, "0"), value: "v" } });
+  const writer = async () => {
+    while (next < total) await post("-/txn", { then: Array.from({ length: 100 }, operation) });
+  };
+  await Promise.all(Array.from({ length: 8 }, writer));
+}
+
+/** Confirms the write in the dialog, and waits until the key is shown again. */
+async function confirm(name) {
+  await page.locator("#dialog").getByRole("button", { name, exact: true }).click();
+  await page.locator("#dialog").waitFor({ state: "hidden" });
+  await see("#detail h3", "History");
+}
+
+async function edit(value) {
+  await click("Edit");
+  await role("textbox", "Value").fill(value);
+  await click("Review changes");
+}
+
+/** Checks that the view fits 380 pixels. Takes its screenshots if they are wanted. */
+async function look(name) {
+  const shoot = async (suffix, colorScheme) => {
+    if (!PAGE_SHOTS) return;
+    await page.emulateMedia({ colorScheme });
+    await page.screenshot({ path: `${PAGE_SHOTS}/${name}-${suffix}.png` });
+  };
+  await shoot("dark", "dark");
+  await shoot("light", "light");
+  const wide = page.viewportSize();
+  await page.setViewportSize({ ...wide, width: 380 });
+  await shoot("narrow", "light");
+  assert.equal(await page.evaluate(() => document.documentElement.scrollWidth), 380);
+  await page.setViewportSize(wide);
+}
+
+async function showsTheCluster() {
+  await page.goto(PAGE_SOURCES ? `${url}/-/ui` : url);
+  await see("#health", "Healthy: 3 of 3");
+  await see("#curl", `curl ${url}/-/cluster`);
+  await putMany("users/", PAGE_KEYS);
+  const rates = page.locator("#rates strong");
+  for (let writes = 0; !(await rates.allTextContents()).every((rate) => /[1-9]/.test(rate));) {
+    assert(writes++ < 5000, "no rates are shown");
+    await put("jobs/last", "done");
+  }
+  await look("cluster");
+}
+
+async function findsAKey() {
+  for (const pool of [5, 10]) await put("config/database", config(pool));
+  await put("config/features/search", "on");
+  await role("link", "Keys").click();
+  await click("users/");
+  await click("Show more");
+  await see("#tree a", "0000399");
+  assert.equal(await page.locator("#tree a").count(), 400);
+  await click("users/");
+  const search = role("searchbox", "Find a key");
+  await search.fill("users/000765");
+  await see("#tree a", "users/0007654");
+  await search.fill("S/0009999 ");
+  await search.press("Enter");
+  await see("#found", "Found 1 among");
+  await see("#tree a", "users/0009999");
+  await search.fill("");
+  await role("button", "config/").press("ArrowRight");
+  await see("#tree a", "database");
+  await page.keyboard.press("ArrowDown");
+  await page.keyboard.press("Enter");
+  await see("#detail pre", '"pool": 10');
+}
+
+async function editsAfterShowingTheDifference() {
+  await edit(config(20));
+  await see("del", '"pool": 10');
+  assert.deepEqual(await page.locator("ins").allTextContents(), ['+   "pool": 20,']);
+  assert.equal(await get("config/database"), config(10));
+  await confirm("Save");
+  assert.equal(await get("config/database"), config(20));
+  await see("#detail li", "version 1");
+  await look("keys");
+}
+
+async function losesARace() {
+  await edit(config(30));
+  await put("config/database", config(40));
+  await click("Save");
+  await role("region", "Their version").getByText('"pool": 40').waitFor();
+  await role("region", "Your version").getByText('"pool": 30').waitFor();
+  assert.equal(await get("config/database"), config(40));
+  await look("race");
+  await confirm("Save anyway");
+  assert.equal(await get("config/database"), config(30));
+}
+
+async function putsOldVersionsBack() {
+  await page.locator("#detail li", { hasText: "version 1" }).getByText("Put this").click();
+  await confirm("Save");
+  assert.equal(await get("config/database"), config(5));
+  await click("Delete");
+  await confirm("Delete");
+  await assert.rejects(get("config/database"), /key_not_found/);
+  await click("Put this version back");
+  await confirm("Save");
+  assert.equal(await get("config/database"), config(5));
+}
+
+async function keepsLeaseAndLineEnds() {
+  const id = "9007199254740993";
+  await post("-/leases", { id, ttl: 3600 });
+  await put(`%FF?lease=${id}`, "\ufeffa\r\nb");
+  await visit("keys/%FF");
+  await see("#detail h2", "\\xff");
+  await click("Edit");
+  await page.keyboard.press("Control+End");
+  await page.keyboard.type("\nc");
+  await click("Review changes");
+  await confirm("Save");
+  assert.equal(await get("%FF"), "\ufeffa\r\nb\r\nc");
+  await click("Leases");
+  await role("link", id).click();
+  await see("#detail li", "\\xff");
+  await click("Revoke");
+  await page.locator("#dialog .primary").click();
+  await see("#detail", "0 leases");
+}
+
+async function treatsOddKeysAndMarkupAsText() {
+  const markup = "<i>é</i><script>document.title='ran'</script>";
+  for (const key of ["/a/../b?#%", "-/status", "v3/kv/put", markup]) {
+    await click("New key");
+    await role("textbox", "Key").fill(key);
+    await role("textbox", "Value").fill(markup);
+    await click("Review changes");
+    await confirm("Save");
+    await see("#detail pre", markup);
+    assert.equal(await get(encodeURIComponent(key)), markup);
+  }
+  assert.equal(await page.locator("i").count(), 0);
+  await put("stored.html", `<!doctype html>${markup}`);
+  await put("stored.js", "document.title='ran'");
+  const other = await context.newPage();
+  // This document has the origin of the page, but no policy that would refuse the script.
+  await other.goto(`${url}/-/livez`);
+  await assert.rejects(other.addScriptTag({ url: "/stored.js" }));
+  await assert.rejects(
+    other.evaluate(() => navigator.serviceWorker.register("/stored.js")),
+    /MIME/,
+  );
+  await assert.rejects(other.goto(`${url}/stored.html`), /Download is starting|ERR_ABORTED/);
+  await other.close();
+}
+
+async function handlesALargeValue() {
+  const buffer = Buffer.alloc(1.5 * 2 ** 20, "0123456789abcde\n");
+  await put("large", buffer);
+  await visit("keys/large");
+  await see("#detail dd", "1.5 MiB");
+  assert((await page.locator("#detail").textContent()).length < 40_000);
+  await click("Hex");
+  await page.locator("#detail").getByLabel("Part").fill("384");
+  await see("#detail pre", "17fff0");
+  await click("Edit");
+  buffer.write("changed", 1_000_000);
+  await page
+    .getByLabel("Replace with a file")
+    .setInputFiles({ name: "v", mimeType: "text/plain", buffer });
+  await click("Review changes");
+  await see("ins", "changed789");
+  await confirm("Save");
+  assert(buffer.equals(await send("GET", "large")));
+}
+
+async function watchesChanges() {
+  await role("link", "Live").click();
+  await see("#live-state", "Watching");
+  await put("jobs/1", "started");
+  await see("#events tr", "started");
+  await click("Pause");
+  await put("jobs/2", "during the pause");
+  await send("DELETE", "jobs/1");
+  await see("#live-state", "Paused");
+  assert.equal(await page.locator("#events tr").count(), 1);
+  await click("Resume");
+  await see("#events tr:first-child", "delete");
+  await see("#events tr:nth-child(2)", "during the pause");
+  await look("live");
+  await role("searchbox", "Filter").fill("JOBS/2");
+  assert.equal(await page.locator("#events tr").count(), 1);
+  await role("searchbox", "Filter").fill("");
+}
+
+async function staysSmallUnderAFloodOfChanges() {
+  const devtools = await context.newCDPSession(page);
+  const heapAfter = async (changes, total) => {
+    await putMany("flood/", changes);
+    await see("#live-count", `${total} changes`);
+    await devtools.send("HeapProfiler.collectGarbage");
+    return (await devtools.send("Runtime.getHeapUsage")).usedSize;
+  };
+  const [before, after] = [await heapAfter(1000, "1,003"), await heapAfter(20_000, "21,003")];
+  console.log(`heap: ${before} bytes, then ${after}`);
+  assert(after - before < 500_000);
+  assert.equal(await page.locator("#events tr").count(), 100);
+}
+
+async function signsInAndShowsPermissions() {
+  const grant = (permType, folder) => ({
+    name: "app",
+    perm: { permType, key: btoa(`${folder}/`), range_end: btoa(`${folder}0`) },
+  });
+  await post("v3/auth/role/add", { name: "app" });
+  await post("v3/auth/role/grant", grant("READ", "config"));
+  await post("v3/auth/role/grant", grant("READWRITE", "jobs"));
+  for (const [user, role] of Object.entries({ root: "root", ada: "app" })) {
+    await post("v3/auth/user/add", { name: user, password: "secret" });
+    await post("v3/auth/user/grant", { user, role });
+  }
+  await post("v3/auth/enable", {});
+  await visit("keys/config/database");
+  await page.reload();
+  const signIn = async (password) => {
+    await role("textbox", "User").fill("ada");
+    await page.getByLabel("Password").fill(password);
+    await page.keyboard.press("Enter");
+  };
+  await signIn("wrong");
+  await see("#login-problem", "invalid user ID or password");
+  await signIn("secret");
+  await see("#detail", "read only");
+  await see("#curl", "curl -u ada ");
+  await see("#tree", "jobs/");
+  assert.deepEqual(await page.locator("#tree .entry").allTextContents(), ["config/", "jobs/"]);
+  await visit("keys/jobs/2");
+  await edit("by ada");
+  await confirm("Save");
+  await click("ada");
+  await see("#dialog li", "May read and write keys that begin with jobs/");
+  assert.deepEqual(await context.storageState(), { cookies: [], origins: [] });
+  await click("Sign out");
+  await signIn("secret");
+  await see("#detail pre", "by ada");
+}
+
+async function showsDeadMembers() {
+  await role("link", "Cluster").click();
+  await see("#health", "Healthy");
+  process.kill(members[2].pid, "SIGKILL");
+  await role("article", `Member ${members[2].id}`).getByText("unreachable").waitFor();
+  await see("#health", "Degraded: 2 of 3");
+  await look("degraded");
+  process.kill(members[1].pid, "SIGKILL");
+  await see("#health", "No majority");
+  process.kill(members[0].pid, "SIGKILL");
+  await see("#health", "does not answer");
+}
+
+try {
+  for (const step of [
+    showsTheCluster,
+    findsAKey,
+    editsAfterShowingTheDifference,
+    losesARace,
+    putsOldVersionsBack,
+    keepsLeaseAndLineEnds,
+    treatsOddKeysAndMarkupAsText,
+    handlesALargeValue,
+    watchesChanges,
+    staysSmallUnderAFloodOfChanges,
+    signsInAndShowsPermissions,
+    showsDeadMembers,
+  ]) {
+    const start = Date.now();
+    await step();
+    assert.deepEqual(faults, []);
+    console.log(`${step.name}: ${Date.now() - start} ms`);
+  }
+} catch (error) {
+  console.error(faults, (await page.locator("body").innerText()).slice(0, 2000));
+  throw error;
+} finally {
+  await browser.close();
+  await stop();
+}
+console.log("all passed");
