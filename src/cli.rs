@@ -11,6 +11,7 @@ mod cert;
 mod client;
 mod etcd;
 mod manual;
+mod playground;
 mod settings;
 mod snapshot;
 mod start;
@@ -40,6 +41,7 @@ pub use cert::{CaArgs, CertCommand, ClientCertArgs, MemberArgs, OutputArgs};
 pub use client::{ClientArgs, Secret};
 pub use etcd::EtcdArgs;
 pub use manual::{CompletionsArgs, ManArgs};
+pub use playground::PlaygroundArgs;
 pub use settings::{Refusal, Settings};
 pub use snapshot::{ImportArgs, RestoreArgs, SaveArgs, SnapshotCommand, StatusArgs, VerifyArgs};
 pub use tls::TlsArgs;
@@ -99,6 +101,8 @@ pub enum Command {
     /// Run a member with the flags and variables of etcd. A program named etcd does the same.
     #[command(disable_help_flag = true)]
     Etcd(EtcdArgs),
+    /// Run a cluster on this machine, to try and to break.
+    Playground(PlaygroundArgs),
     /// Print the manual page, in the format of man.
     Man(ManArgs),
     /// Save, inspect and restore snapshots.
@@ -117,6 +121,7 @@ impl Command {
             Self::Cert(command) => command.run(),
             Self::Completions(completions) => completions.run(),
             Self::Etcd(etcd) => etcd.run(),
+            Self::Playground(playground) => playground.run(),
             Self::Man(man) => man.run(),
             Self::Snapshot(command) => command.run(),
         }

@@ -19,7 +19,7 @@
 //! the first. `tests/tidy.rs` enforces this.
 //!
 //! ```text
-//! error, config, proto <- storage | net <- machine | raftlog <- replica | watch | lease | check <- transport <- node <- api <- run | snapshot | cert <- cli, main
+//! error, config, proto <- storage | net <- machine | raftlog <- replica | watch | lease | check <- transport <- node <- api <- run | snapshot | cert | playground <- cli, main
 //! ```
 //!
 //! | module | job |
@@ -43,6 +43,7 @@
 //! | [`run`] | runs a node and its API as one process |
 //! | [`snapshot`] | the commands `snapshot save`, `status` and `restore` |
 //! | [`cert`] | the commands `cert ca`, `member` and `client` |
+//! | [`playground`] | the command `playground`: a local cluster to try and to break |
 //!
 //! # The path of a PUT
 //!
@@ -134,6 +135,7 @@ pub mod machine;
 pub mod metrics;
 pub mod net;
 pub mod node;
+pub mod playground;
 pub mod raftlog;
 pub mod replica;
 pub mod run;

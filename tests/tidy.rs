@@ -18,7 +18,7 @@ const LAYERS: &[&[&str]] = &[
     &["transport"],
     &["node"],
     &["api"],
-    &["run", "snapshot", "cert"],
+    &["run", "snapshot", "cert", "playground"],
     &["cli"],
 ];
 

@@ -1,0 +1,127 @@
+//! Carries out commands, and reports their effect on a client.
+
+use super::{cluster::Cluster, input::Action, load::Load, member::Member};
+use crate::error::Fatal;
+
+/// Carries out an action on the member `id`, or on the action's default member.
+pub async fn perform(
+    cluster: &mut Cluster,
+    load: &Load,
+    action: Action,
+    id: Option<u16>,
+) -> Result<(), Fatal> {
+    cluster.forget_removed().await?;
+    load.set_urls(cluster.urls());
+    match action {
+        Action::Kill => observe(cluster, load, id, kill).await?,
+        Action::Freeze => observe(cluster, load, id, freeze).await?,
+        Action::Restart => observe(cluster, load, id, restart).await?,
+        Action::Add => observe(cluster, load, id, add).await?,
+        Action::Lead => observe(cluster, load, id, lead).await?,
+        Action::Write => {
+            if load.toggle() {
+                load.await_write(cluster.has_majority()).await;
+            }
+            load.print_status();
+        }
+        Action::Status => {
+            cluster.print_status().await;
+            load.print_status();
+        }
+        Action::Help | Action::Quit => {}
+    }
+    Ok(())
+}
+
+/// Makes a change while a client writes, and prints the outcomes of those writes.
+async fn observe(
+    cluster: &mut Cluster,
+    load: &Load,
+    id: Option<u16>,
+    change: impl AsyncFnOnce(&mut Cluster, Option<u16>) -> Result<(), Fatal>,
+) -> Result<(), Fatal> {
+    load.begin_observation();
+    let outcome = change(cluster, id).await;
+    let can_write = outcome.is_ok() && load.await_write(cluster.has_majority()).await;
+    let summary = load.end_observation();
+    outcome?;
+    say!("clients: {summary}");
+    if !can_write {
+        let (running, all) = (cluster.running().count(), cluster.members.len());
+        say!("writes fail: {running} of {all} members run, and a majority is {}", all / 2 + 1);
+    } else if let Some(leader) = cluster.find_leader().await {
+        say!("member {} leads", leader.id);
+    }
+    Ok(())
+}
+
+/// Returns the named member, or else the leader, or else any that runs. It must have a process.
+async fn target(cluster: &mut Cluster, id: Option<u16>) -> Result<&mut Member, Fatal> {
+    let id = match id {
+        Some(id) => id,
+        None => cluster.leader().await.or_else(|error| cluster.running().next().ok_or(error))?.id,
+    };
+    let member = cluster.member(id)?;
+    match member.pid() {
+        Some(_) => Ok(member),
+        None => Err(Fatal::new(format!("member {id} is down"), "`restart` starts it")),
+    }
+}
+
+async fn kill(cluster: &mut Cluster, id: Option<u16>) -> Result<(), Fatal> {
+    let member = target(cluster, id).await?;
+    member.kill();
+    say!("killed member {}", member.id);
+    Ok(())
+}
+
+async fn freeze(cluster: &mut Cluster, id: Option<u16>) -> Result<(), Fatal> {
+    let id = id.or(cluster.ids(|member| member.is_frozen).pop());
+    let member = target(cluster, id).await?;
+    let (id, was_frozen) = (member.id, member.is_frozen);
+    member.set_frozen(!was_frozen);
+    say!("{} member {id}", if was_frozen { "thawed" } else { "froze" });
+    if was_frozen { cluster.wait_ready(id).await } else { Ok(()) }
+}
+
+async fn restart(cluster: &mut Cluster, id: Option<u16>) -> Result<(), Fatal> {
+    let mut ids = id.map_or_else(|| cluster.ids(|member| !member.is_running()), |id| vec![id]);
+    if ids.is_empty() {
+        ids.push(cluster.leader().await?.id);
+    }
+    for &id in &ids {
+        cluster.member(id)?.kill();
+        cluster.spawn(id)?;
+        print_start("restarted", cluster.member(id)?);
+    }
+    for id in ids {
+        cluster.wait_ready(id).await?;
+    }
+    Ok(())
+}
+
+async fn add(cluster: &mut Cluster, id: Option<u16>) -> Result<(), Fatal> {
+    let id = cluster.add(id).await?;
+    print_start("added", cluster.member(id)?);
+    cluster.wait_ready(id).await
+}
+
+fn print_start(verb: &str, member: &Member) {
+    say!("{verb} member {}  {}  pid {}", member.id, member.url, member.pid().unwrap_or_default());
+}
+
+async fn lead(cluster: &mut Cluster, id: Option<u16>) -> Result<(), Fatal> {
+    let leader = cluster.leader().await?;
+    let others = cluster.ids(|member| member.is_running() && member.id != leader.id);
+    let next = others.iter().find(|&&other| other > leader.id).or(others.first()).copied();
+    let id = id.or(next).ok_or_else(|| Fatal::new("no other member runs", "`add` starts one"))?;
+    let url = format!("{}/-/leader/{id}", leader.url);
+    if !cluster.member(id)?.is_running() {
+        return Err(Fatal::new(format!("member {id} does not run"), "`restart` starts it"));
+    }
+    cluster.http.post(url, String::new()).await.map_err(|cause| {
+        Fatal::new(format!("member {id} did not take the lead: {cause}"), "see `status`")
+    })?;
+    say!("moved the lead to member {id}");
+    Ok(())
+}

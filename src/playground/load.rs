@@ -1,0 +1,197 @@
+//! A client that writes numbered keys, and remembers which writes were acknowledged.
+
+use std::{
+    collections::BTreeSet,
+    mem,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use parking_lot::Mutex;
+use serde_json::Value;
+use tokio::{
+    task::JoinHandle,
+    time::{MissedTickBehavior, interval, sleep},
+};
+
+use super::{
+    PATIENCE, POLL,
+    http::{Failure, Http},
+};
+
+/// Minimum interval between the starts of two writes.
+const INTERVAL: Duration = Duration::from_millis(10);
+
+/// Maximum wait for an acknowledged write after an action.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Number of keys that one request reads back.
+const PAGE_KEYS: usize = 5000;
+
+/// Outcomes of the writes during one action.
+struct Observation {
+    acknowledged: u64,
+    refused: u64,
+    unknown: u64,
+    last_success: Instant,
+    longest_pause: Duration,
+}
+
+#[derive(Default)]
+struct State {
+    urls: Vec<String>,
+    is_steady: bool,
+    observation: Option<Observation>,
+    /// Number of the last write that has begun. No write is repeated.
+    begun: u64,
+    acknowledged: BTreeSet<u64>,
+}
+
+impl State {
+    /// Returns the number and the member's URL for the next write, if one is wanted.
+    fn begin(&mut self, failures: usize) -> Option<(u64, String)> {
+        if !self.is_steady && self.observation.is_none() {
+            return None;
+        }
+        self.begun += 1;
+        Some((self.begun, self.urls.get(failures.checked_rem(self.urls.len())?)?.clone()))
+    }
+
+    fn record(&mut self, number: u64, failure: Option<Failure>) {
+        if failure.is_none() {
+            self.acknowledged.insert(number);
+        }
+        let Some(seen) = &mut self.observation else { return };
+        seen.longest_pause = seen.longest_pause.max(seen.last_success.elapsed());
+        match failure {
+            Some(failure) if failure.is_unknown => seen.unknown += 1,
+            Some(_) => seen.refused += 1,
+            None => {
+                seen.acknowledged += 1;
+                seen.last_success = Instant::now();
+            }
+        }
+    }
+}
+
+/// Handle of the writing client. It writes while the steady load is on, and during actions.
+pub struct Load {
+    /// Prefix of the keys. It is new in each run, so that old keys cannot stand in for lost ones.
+    pub prefix: String,
+    http: Http,
+    state: Arc<Mutex<State>>,
+    writer: JoinHandle<()>,
+}
+
+impl Load {
+    pub fn start(http: Http) -> Self {
+        let prefix = format!("playground/{:08x}/", rand::random::<u32>());
+        let state = Arc::new(Mutex::new(State::default()));
+        let writer = tokio::spawn(write(http.clone(), prefix.clone(), Arc::clone(&state)));
+        Self { prefix, http, state, writer }
+    }
+
+    pub fn set_urls(&self, urls: Vec<String>) {
+        self.state.lock().urls = urls;
+    }
+
+    /// Turns the steady load on or off. Returns whether it is on.
+    pub fn toggle(&self) -> bool {
+        let mut state = self.state.lock();
+        state.is_steady = !state.is_steady;
+        state.is_steady
+    }
+
+    pub fn print_status(&self) {
+        let state = self.state.lock();
+        let switch = if state.is_steady { "on" } else { "off" };
+        say!("load {switch}: {} acknowledged below {}", state.acknowledged.len(), self.prefix);
+    }
+
+    pub fn begin_observation(&self) {
+        self.state.lock().observation = Some(Observation {
+            acknowledged: 0,
+            refused: 0,
+            unknown: 0,
+            last_success: Instant::now(),
+            longest_pause: Duration::ZERO,
+        });
+    }
+
+    /// Waits for a write that begins after this call: for an acknowledged one if the cluster has a
+    /// majority, or else for any outcome. Returns whether one was acknowledged.
+    pub async fn await_write(&self, has_majority: bool) -> bool {
+        let (start, before) = (Instant::now(), self.state.lock().begun);
+        while start.elapsed() < RECOVERY_TIMEOUT {
+            sleep(POLL).await;
+            let state = self.state.lock();
+            if state.acknowledged.last().is_some_and(|&last| last > before) {
+                return true;
+            }
+            if !has_majority && state.begun > before + 1 {
+                break;
+            }
+        }
+        false
+    }
+
+    /// Returns a summary of the writes since the observation began.
+    pub fn end_observation(&self) -> String {
+        let Some(seen) = self.state.lock().observation.take() else { return String::new() };
+        let Observation { acknowledged, refused, unknown, longest_pause, .. } = seen;
+        let pause = longest_pause.as_millis();
+        format!(
+            "{acknowledged} acknowledged, {refused} refused, {unknown} unknown, longest pause {pause} ms"
+        )
+    }
+
+    /// Stops writing. Returns the numbers of all acknowledged writes.
+    pub fn finish(&self) -> BTreeSet<u64> {
+        self.writer.abort();
+        mem::take(&mut self.state.lock().acknowledged)
+    }
+
+    /// Removes from `missing` the writes that a linearizable list shows with their values.
+    pub async fn strike_present(
+        &self,
+        urls: &[String],
+        missing: &mut BTreeSet<u64>,
+    ) -> Result<(), Failure> {
+        let mut next = Some(format!("/{}?list&limit={PAGE_KEYS}", self.prefix));
+        let (mut urls, mut progress) = (urls.iter().cycle(), Instant::now());
+        while let (Some(path), Some(url)) = (&next, urls.next()) {
+            let page = match self.http.get(format!("{url}{path}")).await {
+                Err(_) if progress.elapsed() < PATIENCE => {
+                    sleep(POLL).await;
+                    continue;
+                }
+                page => page?,
+            };
+            (next, progress) = (None, Instant::now());
+            for line in serde_json::Deserializer::from_slice(&page).into_iter::<Value>().flatten() {
+                next = line["next"].as_str().map(str::to_owned);
+                if let Some(value) = line["value"].as_str()
+                    && line["key"] == format!("{}{value}", self.prefix)
+                    && let Ok(number) = value.parse::<u64>()
+                {
+                    missing.remove(&number);
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Writes as a plain client does: to one member until a write fails, then to the next.
+async fn write(http: Http, prefix: String, state: Arc<Mutex<State>>) {
+    let mut ticks = interval(INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    let mut failures = 0;
+    loop {
+        ticks.tick().await;
+        let Some((number, url)) = state.lock().begin(failures) else { continue };
+        let failure = http.put(format!("{url}/{prefix}{number}"), number.to_string()).await.err();
+        failures += usize::from(failure.is_some());
+        state.lock().record(number, failure);
+    }
+}
