@@ -16,7 +16,9 @@ pub(super) fn normalize(kind: ValueKind, value: &str) -> Result<String, String> 
         ValueKind::Duration => parse_duration(value).map(|time| format!("{time:?}")),
         ValueKind::Gates => parse_gates(value).map(|_| Some(value.to_owned()))?,
         ValueKind::Choice(words) if words.contains(&value) => Some(value.to_owned()),
-        ValueKind::Choice(words) => return Err(format!("valid values are {}", words.join(", "))),
+        ValueKind::Choice(words) => {
+            return Err(format!("invalid value {value:?}; valid values are {}", words.join(", ")));
+        }
         ValueKind::Urls => {
             let urls = parse_names(value);
             urls.iter().try_for_each(|url| Listener::parse(url, Purpose::Clients).map(drop))?;
