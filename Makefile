@@ -62,8 +62,8 @@ help: ## list all targets
 run: build ## build and run one node with default options (options: ARGS="...")
 	exec "$(BINARY)" $(ARGS)
 
-cluster: build ## build and run the three nodes of the Procfile
-	@if command -v goreman >/dev/null; then exec goreman start; else exec scripts/cluster.sh; fi
+cluster: build ## build and run a playground of three nodes, with its data in data/cluster
+	exec "$(BINARY)" playground --members 3 --data-dir data/cluster
 
 # Builds one of the tests too, so that the dependencies have the same features as for all tests.
 # Otherwise cargo would build RocksDB once for each set of features. If it is prebuilt, `run` and
