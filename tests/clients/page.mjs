@@ -214,6 +214,12 @@ async function handlesALargeValue() {
   await see("ins", "changed789");
   await confirm("Save");
   assert(buffer.equals(await send("GET", "large")));
+  await put("large", buffer.fill(0xff));
+  await click("Refresh");
+  await see("#detail pre", "ff ff");
+  await click("Put this version back");
+  await see("#dialog", "its first 4 KiB");
+  await click("Close");
 }
 
 async function watchesChanges() {

@@ -73,6 +73,9 @@ $("pause").onclick = guarded(() => {
   return route();
 });
 
+// A closed dialog would keep its values in memory.
+$("dialog").onclose = () => $("dialog").open || fill($("dialog"));
+
 $("copy").onclick = () => {
   getSelection().selectAllChildren($("curl"));
   // Unlike navigator.clipboard, this also works on pages without TLS.

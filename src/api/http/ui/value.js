@@ -64,13 +64,20 @@ function diffView(before, after) {
   const [head, tail] = commonEnds(before, after);
   if (head === before.length && head === after.length)
     return el("p.muted", "The value does not change.");
-  let texts = [before, after].map(decode);
-  if (texts.includes(null)) {
-    const start = head - (head % 16);
-    texts = [before, after].map((bytes) =>
-      hexDump(bytes.subarray(start, bytes.length - tail + 16), start),
-    );
-  }
+  const texts = [before, after].map(decode);
+  if (!texts.includes(null)) return textDiff(texts);
+  const start = head - (head % 16);
+  const changed = [before, after].map((bytes) => bytes.subarray(start, bytes.length - tail + 16));
+  const isCut = changed.some((bytes) => bytes.length > HEX_PART);
+  const note = `The difference goes on; these are its first ${showSize(HEX_PART)}.`;
+  return el(
+    "div.stack",
+    textDiff(changed.map((bytes) => hexDump(bytes.subarray(0, HEX_PART), start))),
+    isCut && el("p.notice.warn", note),
+  );
+}
+
+function textDiff(texts) {
   // Long lines are cut into several, so that the size of a part is bounded.
   const split = (text) => (text && text.replaceAll("\r", "␍").match(/.{1,400}|^$/gmu)) || [];
   const lines = withoutDistantContext(diffLines(...texts.map(split)));
