@@ -7,7 +7,6 @@ mod addresses;
 mod etcd_member;
 mod listeners;
 mod place;
-mod quantity;
 mod slips;
 mod tls;
 mod urls;
@@ -21,8 +20,10 @@ use crate::error::Fatal;
 pub use addresses::Addresses;
 pub use etcd_member::{EtcdMember, derive_cluster_id, derive_member_id, member_urls};
 pub use listeners::{ClientRules, ListenAddress, Listener, Purpose, Security};
+pub use metastore_ctl::quantity::{
+    parse_count, parse_duration, parse_length, parse_port_number, parse_size,
+};
 pub use place::{check_path, printable, stored_members};
-pub use quantity::{parse_count, parse_duration, parse_length, parse_port_number, parse_size};
 pub use slips::too_short;
 pub use tls::{Side, Tls, TlsPort, TlsVersion, parse_names};
 pub use urls::{

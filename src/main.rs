@@ -4,7 +4,10 @@ mod processor;
 
 use std::io::{self, Write};
 
-use metastore::{cli::Settings, storage::private};
+use metastore::{
+    cli::{Command, Settings},
+    storage::private,
+};
 
 /// Allocator of the program. RocksDB uses it too.
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
@@ -12,8 +15,13 @@ use metastore::{cli::Settings, storage::private};
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 fn main() {
-    private::create_for_owner_only();
-    let outcome = Settings::of_process().and_then(Settings::run);
+    let outcome = Settings::of_process().and_then(|settings| {
+        // The programs that `lock` and `edit` start must inherit the user's own umask.
+        if !matches!(settings.cli.command, Some(Command::Client(_))) {
+            private::create_for_owner_only();
+        }
+        settings.run()
+    });
     // If standard error cannot be written, there is nowhere to report that.
     let code = match outcome {
         Ok(()) => 0,

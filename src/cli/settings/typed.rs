@@ -7,6 +7,7 @@ use std::{
 };
 
 use clap::{Arg, Command};
+use metastore_ctl::takes_raw_operands;
 
 use super::{value, with_value};
 use crate::{config::printable, error::Fatal};
@@ -92,12 +93,13 @@ fn is_switch(arg: &Arg) -> bool {
 }
 
 /// Returns whether the argument after a switch is its value. If the command takes operands, only
-/// `true` and `false` are, because any other word may be a file name.
+/// `true` and `false` are, because any other word may be a file name. If the operands are keys or
+/// values, no word is.
 fn is_answer(command: &Command, argument: &OsStr) -> bool {
     let has_operands = command.get_positionals().next().is_some();
     let text = argument.to_str().map(value::trim).unwrap_or_default();
     let is_plain = text.eq_ignore_ascii_case("true") || text.eq_ignore_ascii_case("false");
-    is_plain || (!has_operands && to_bool(text).is_some())
+    (is_plain && !takes_raw_operands(command)) || (!has_operands && to_bool(text).is_some())
 }
 
 /// Returns the argument for a switch with this value, or `None` if the value turns the switch off.
@@ -123,10 +125,10 @@ fn to_bool(text: &str) -> Option<bool> {
     }
 }
 
-/// Cleans an operand: the name of a file or of a workload.
+/// Cleans an operand: the name of a file or of a workload. Keys and values stay as they are.
 fn clean_operand(command: &Command, operand: OsString) -> Result<OsString, Fatal> {
     // An existing file is meant, whatever its name looks like.
-    if operand.is_empty() || Path::new(&operand).exists() {
+    if takes_raw_operands(command) || operand.is_empty() || Path::new(&operand).exists() {
         return Ok(operand);
     }
     let text = operand.to_string_lossy();

@@ -1,0 +1,227 @@
+//! Exit codes, and one-line errors with a remedy.
+
+use std::{error::Error as _, fmt};
+
+use metastore_bench::Failure;
+use tonic::{Code, Status};
+
+use crate::output::{harmless, shown};
+
+pub type Result<T, E = Error> = std::result::Result<T, E>;
+
+/// Way in which a command ends early.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Exit {
+    /// The command failed without effect.
+    Failed,
+    /// The command line makes no sense.
+    Usage,
+    /// The key or the lease does not exist.
+    Missing,
+    /// A condition did not hold.
+    Conflict,
+    /// The command may have taken effect, in whole or in part.
+    Unknown,
+    /// There is nothing to report but this code: a child has ended, or a pipe was closed.
+    Silent(i32),
+}
+
+impl Exit {
+    /// Returns the exit code of the process.
+    pub fn code(self) -> i32 {
+        match self {
+            Self::Failed => 1,
+            Self::Usage => 2,
+            Self::Missing => 3,
+            Self::Conflict => 4,
+            Self::Unknown => 5,
+            Self::Silent(code) => code,
+        }
+    }
+}
+
+/// Reason why a command ended early.
+#[derive(Debug, Clone)]
+pub struct Error {
+    /// Kind of the failure.
+    pub exit: Exit,
+    /// The problem, in one line without control characters.
+    pub what: String,
+    /// Next step for the user.
+    pub remedy: String,
+}
+
+/// Remedies, by a part of the server's message. Clients of etcd rely on these texts too.
+const REMEDIES: &[(&str, &str)] = &[
+    ("no leader", "start enough members for a majority, or read with --stale"),
+    ("has been compacted", "name a later revision; `metastore log` shows the history that is left"),
+    ("future revision", "name an earlier revision; `metastore log -n 1` shows the newest"),
+    ("permission denied", "log in with a --user whose role allows this"),
+    ("space exceeded", "delete keys, run `metastore compact`, then `metastore alarm disarm`"),
+    ("request is too large", "send less, or raise the members' --max-request-bytes"),
+    ("larger than max", "send less, or raise the members' --max-request-bytes"),
+    ("too many operations", "send fewer, or raise the members' --max-txn-ops"),
+    ("too many requests", "try again later"),
+    ("duplicate key", "change each key only once in a branch"),
+    ("lease not found", "it may have expired; `metastore lease list` shows the leases"),
+    ("root user does not exist", "run `metastore user add root`"),
+    ("have root role", "run `metastore user grant root root`"),
+    ("user name", "`metastore user list` shows the users"),
+    ("role name", "`metastore role list` shows the roles"),
+    ("not granted", "`metastore user get` and `metastore role get` show the grants"),
+];
+
+/// Messages of a member that did not carry out a request, but may later, or another member may.
+const NOT_APPLIED: [&str; 6] = [
+    "etcdserver: no leader",
+    "etcdserver: leader changed",
+    "etcdserver: too many requests",
+    "etcdserver: rpc not supported for learner",
+    "etcdserver: this member is not ready",
+    "etcdserver: corrupt cluster",
+];
+
+/// Messages of refusals whose code does not show that they are final.
+const REFUSALS: [&str; 3] = ["etcdserver: unhealthy cluster", "etcdserver: re-config", "auth: "];
+
+const UNSUPPORTED: &str = "the server does not know this request";
+
+impl Error {
+    pub(crate) fn new(exit: Exit, what: impl AsRef<str>, remedy: impl AsRef<str>) -> Self {
+        Self { exit, what: harmless(what.as_ref()), remedy: harmless(remedy.as_ref()) }
+    }
+
+    pub(crate) fn failed(what: impl AsRef<str>, remedy: impl AsRef<str>) -> Self {
+        Self::new(Exit::Failed, what, remedy)
+    }
+
+    pub(crate) fn usage(what: impl AsRef<str>, remedy: impl AsRef<str>) -> Self {
+        Self::new(Exit::Usage, what, remedy)
+    }
+
+    pub(crate) fn silent(code: i32) -> Self {
+        Self::new(Exit::Silent(code), "", "")
+    }
+
+    pub(crate) fn no_key(key: &[u8]) -> Self {
+        let what = format!("there is no key `{}`", shown(key));
+        Self::new(Exit::Missing, what, "`metastore ls` shows the keys")
+    }
+
+    /// Returns the error for a server's message.
+    pub(crate) fn refused(message: &str) -> Self {
+        let message = message.rsplit("etcdserver: ").next().unwrap_or(message);
+        if message.contains("user name is empty") {
+            return Self::failed("the cluster requires a login", "name a user with --user");
+        }
+        let remedy = REMEDIES.iter().find(|(part, _)| message.contains(part));
+        let remedy = remedy.map_or("check the command and `metastore status`", |found| found.1);
+        let exit = if message.contains("lease not found") { Exit::Missing } else { Exit::Failed };
+        match message.trim_start_matches("mvcc: ") {
+            "no leader" => Self::new(exit, "the cluster has no leader", remedy),
+            message => Self::new(exit, message, remedy),
+        }
+    }
+
+    pub(crate) fn says(&self, text: &str) -> bool {
+        self.what.contains(text)
+    }
+
+    pub(crate) fn is_unsupported(&self) -> bool {
+        self.what == UNSUPPORTED
+    }
+
+    /// Returns whether the request had no effect, and a smaller one may succeed.
+    pub(crate) fn is_too_large(&self) -> bool {
+        let signs = ["too many operations", "too large", "larger than", "over the limit"];
+        self.exit == Exit::Failed && signs.iter().any(|sign| self.says(sign))
+    }
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}; {}", self.what, self.remedy)
+    }
+}
+
+impl std::error::Error for Error {}
+
+impl From<Failure> for Error {
+    fn from(failure: Failure) -> Self {
+        Self::failed(failure.what, failure.remedy)
+    }
+}
+
+impl From<Status> for Error {
+    fn from(status: Status) -> Self {
+        match std::iter::successors(status.source(), |&cause| cause.source()).last() {
+            Some(cause) => Self::refused(&format!("the connection broke: {cause}")),
+            None if status.code() == Code::Unimplemented => {
+                Self::failed(UNSUPPORTED, "check --endpoints, or upgrade the server")
+            }
+            None => Self::refused(status.message()),
+        }
+    }
+}
+
+/// Returns a function that explains the failure of an action on this machine.
+pub fn local<E: fmt::Display>(action: impl fmt::Display) -> impl FnOnce(E) -> Error {
+    move |cause| {
+        let remedy = "check the path, the permissions and the free space";
+        Error::failed(format!("cannot {action}: {cause}"), remedy)
+    }
+}
+
+/// Effect of a request that failed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Verdict {
+    /// No effect, and a retry would fail too.
+    Refused,
+    /// No effect, so a retry is safe.
+    NotApplied,
+    /// The request may have taken effect.
+    Unknown,
+}
+
+impl Verdict {
+    /// Judges a status. Every status that is not known to be harmless is `Unknown`.
+    pub fn of(status: &Status) -> Self {
+        let begins = |text: &&str| status.message().starts_with(text);
+        match status.code() {
+            // Only errors of the transport have a source; their code is the library's guess.
+            _ if status.source().is_some() => Self::Unknown,
+            _ if NOT_APPLIED.iter().any(begins) => Self::NotApplied,
+            _ if REFUSALS.iter().any(begins) => Self::Refused,
+            Code::InvalidArgument
+            | Code::NotFound
+            | Code::AlreadyExists
+            | Code::PermissionDenied
+            | Code::ResourceExhausted
+            | Code::FailedPrecondition
+            | Code::OutOfRange
+            | Code::Unimplemented
+            | Code::Unauthenticated => Self::Refused,
+            _ => Self::Unknown,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_known_answers_count_as_without_effect() {
+        for (status, verdict) in [
+            (Status::unavailable("etcdserver: no leader"), Verdict::NotApplied),
+            (Status::unavailable("etcdserver: unhealthy cluster"), Verdict::Refused),
+            (Status::permission_denied("etcdserver: permission denied"), Verdict::Refused),
+            (Status::unavailable("etcdserver: request timed out"), Verdict::Unknown),
+            (Status::unavailable("etcdserver: server stopped"), Verdict::Unknown),
+            (Status::unknown("context deadline exceeded"), Verdict::Unknown),
+            (Status::from_error(std::io::Error::other("auth: reset").into()), Verdict::Unknown),
+        ] {
+            assert_eq!(Verdict::of(&status), verdict, "{status}");
+        }
+    }
+}

@@ -1,0 +1,153 @@
+//! The client commands of `metastore`, from `get` to `auth`.
+//!
+//! They speak etcd's gRPC API, so they work with etcd too. `client` picks a member and decides
+//! which requests may be repeated. `scan` and `watch` read keys and changes as streams, and `plan`
+//! writes many keys in conditional transactions. Long lists wait in a `spool` on disk. All output
+//! goes through `output`, which escapes it. The other modules are the commands.
+
+mod args;
+mod client;
+mod edit;
+mod error;
+mod history;
+mod import;
+mod json;
+mod keys;
+mod lease;
+mod listing;
+mod lock;
+mod maintenance;
+mod members;
+mod output;
+mod plan;
+pub mod quantity;
+mod scan;
+mod spool;
+mod status;
+mod txn;
+mod users;
+mod watch;
+
+use metastore_bench::Access;
+
+pub use args::{Options, takes_raw_operands};
+pub use error::{Error, Exit};
+
+use client::Client;
+use error::{Result, local};
+use output::Output;
+
+/// Commands of the client.
+#[derive(Debug, Clone, clap::Subcommand)]
+pub enum Command {
+    /// Print the value of a key.
+    Get(keys::Get),
+    /// Write a key.
+    Put(keys::Put),
+    /// Delete a key, or all keys with a prefix.
+    Del(keys::Del),
+    /// List keys and folders.
+    Ls(listing::Ls),
+    /// Print changes as they happen.
+    Watch(watch::Watch),
+    /// Edit a value in $EDITOR, and save it unless the key has changed meanwhile.
+    Edit(edit::Edit),
+    /// Run a transaction that is written in JSON.
+    Txn(txn::Txn),
+    /// Print past changes, newest first.
+    Log(history::Log),
+    /// Put keys back as they were at a revision.
+    Revert(history::Revert),
+    /// Count keys and bytes by folder.
+    Du(listing::Du),
+    /// Print keys and values as JSON lines.
+    Export(listing::Export),
+    /// Write the keys of a file: JSON lines, a Consul export or CSV.
+    Import(import::Import),
+    /// Run a command while holding a lock.
+    Lock(lock::Lock),
+    /// Grant, inspect, renew and revoke leases.
+    #[command(subcommand)]
+    Lease(lease::Lease),
+    /// Show all members; fails without a majority or with an alarm.
+    Status,
+    /// Check that every endpoint serves linearizable reads.
+    Health,
+    /// List and change the members.
+    #[command(subcommand)]
+    Member(members::Membership),
+    /// Show the leader, or transfer the leadership.
+    Leader(members::Leader),
+    /// Discard the history before a revision.
+    Compact(maintenance::Compact),
+    /// List and disarm alarms.
+    #[command(subcommand)]
+    Alarm(maintenance::Alarm),
+    /// Manage users.
+    #[command(subcommand)]
+    User(users::User),
+    /// Manage roles and their permissions.
+    #[command(subcommand)]
+    Role(users::Role),
+    /// Turn authentication on or off.
+    #[command(subcommand)]
+    Auth(users::Auth),
+}
+
+impl Command {
+    /// Runs the command and prints its result.
+    ///
+    /// # Errors
+    /// Returns the exit code and the message of a command that did not run to a good end.
+    pub fn run(self, options: &Options, access: Access) -> Result<()> {
+        // The worker serves the connections while this thread waits for a pipe or a person.
+        let mut runtime = tokio::runtime::Builder::new_multi_thread();
+        let runtime = runtime.worker_threads(1).enable_all().build();
+        let runtime = runtime.map_err(local("start a thread"))?;
+        let mut client = Client::new(&options.endpoints, access, options.timeout)?;
+        let mut out = Output::new(options.output);
+        let outcome = runtime.block_on(Box::pin(self.dispatch(&mut client, &mut out)));
+        // A name lookup that hangs must not delay the exit.
+        runtime.shutdown_background();
+        outcome.and(out.flush()).map_err(|error| match error.exit {
+            // Exit code 1 promises that nothing has changed.
+            Exit::Failed if client.has_written => Error { exit: Exit::Unknown, ..error },
+            _ => error,
+        })
+    }
+
+    async fn dispatch(self, client: &mut Client, out: &mut Output) -> Result<()> {
+        match self {
+            Self::Get(command) => command.run(client, out).await,
+            Self::Put(command) => command.run(client, out).await,
+            Self::Del(command) => command.run(client, out).await,
+            Self::Ls(command) => command.run(client, out).await,
+            Self::Watch(command) => command.run(client, out).await,
+            Self::Edit(command) => command.run(client, out).await,
+            Self::Txn(command) => command.run(client, out).await,
+            Self::Log(command) => command.run(client, out).await,
+            Self::Revert(command) => command.run(client, out).await,
+            Self::Du(command) => command.run(client, out).await,
+            Self::Export(command) => command.run(client, out).await,
+            Self::Import(command) => command.run(client, out).await,
+            Self::Lock(command) => command.run(&mut client.fork()).await,
+            Self::Lease(command) => command.run(client, out).await,
+            Self::Status => status::status(client, out).await,
+            Self::Health => status::health(client, out).await,
+            Self::Member(command) => command.run(client, out).await,
+            Self::Leader(command) => command.run(client, out).await,
+            Self::Compact(command) => command.run(client, out).await,
+            Self::Alarm(command) => command.run(client, out).await,
+            Self::User(command) => command.run(client, out).await,
+            Self::Role(command) => command.run(client, out).await,
+            Self::Auth(command) => command.run(client, out).await,
+        }
+    }
+}
+
+/// Returns the settings of property tests, which repeat the same cases in every run.
+#[cfg(test)]
+fn seeded() -> proptest::test_runner::Config {
+    use proptest::test_runner::{Config, RngSeed};
+    Config { rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..Config::default() }
+}

@@ -1,0 +1,256 @@
+//! `lock`: runs a command under a lock.
+//!
+//! The protocol is that of etcd's clients, so both exclude each other: every contender writes
+//! `NAME/LEASE`, and the oldest key holds the lock.
+
+use std::{
+    ffi::OsString,
+    future::pending,
+    io,
+    os::unix::process::{CommandExt as _, ExitStatusExt as _},
+    pin::pin,
+    process::{Child, Command},
+};
+
+use bytes::Bytes;
+use metastore_proto::{
+    etcdserverpb::{
+        PutRequest, RangeRequest,
+        range_request::{SortOrder, SortTarget},
+        request_op::Request,
+    },
+    mvccpb::event::EventType,
+};
+use rustix::process::{Pid, Signal, kill_process, kill_process_group};
+use tokio::{
+    select,
+    signal::unix::{self, SignalKind},
+    time::{Duration, Instant, sleep, timeout},
+};
+
+use crate::{
+    args::{self, Raw, View},
+    client::{Client, PAUSE},
+    error::{Error, Exit, Result, local},
+    keys::write_if,
+    lease,
+    output::{is_interactive, note, shown},
+    quantity::parse_duration,
+    scan::{Span, revision_of},
+    watch::Watcher,
+};
+
+/// Maximum time between SIGTERM and SIGKILL.
+const MAX_GRACE: Duration = Duration::from_secs(5);
+
+#[derive(Debug, Clone, clap::Args)]
+pub struct Lock {
+    /// Name of the lock. Its keys begin with NAME/.
+    name: Raw,
+    /// Time after which the lock is free if its holder dies; a bare number is seconds.
+    #[arg(long, value_name = "DURATION", default_value = "15s", value_parser = args::ttl)]
+    ttl: i64,
+    /// Give up if the lock is still held after this time; 0 does not wait [default: no limit].
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    wait: Option<Duration>,
+    /// Command to run, with its arguments.
+    #[arg(last = true, required = true)]
+    command: Vec<OsString>,
+}
+
+impl Lock {
+    pub(crate) async fn run(self, client: &mut Client) -> Result<()> {
+        let prefix = [&self.name.key()?[..], b"/"].concat();
+        // Connects and logs in before the time of the lease begins.
+        client.revision(&Span::prefix(&prefix), View::default()).await?;
+        let mut signals = Signals::new().map_err(local("handle signals"))?;
+        let (asked, lease) = (Instant::now(), lease::grant_for_key(client, self.ttl).await?);
+        let (id, ttl) = (lease.id, lease::seconds(lease.ttl));
+        let key = Bytes::from([&prefix, format!("{id:x}").as_bytes()].concat());
+        let mut renewals = pin!(lease::keep_alive(client.fork(), id, ttl, asked));
+        let holding = async {
+            let revision = select! {
+                biased;
+                error = &mut renewals => return Err(Error { exit: Exit::Failed, ..error }),
+                signal = signals.next() => return Err(Error::silent(128 + signal.as_raw())),
+                revision = self.acquire(client, &prefix, &key, id) => revision?,
+            };
+            let lost = async {
+                select! {
+                    error = renewals => error.what,
+                    () = deletion(client, &key, revision) => "its key was deleted".into(),
+                }
+            };
+            let job = Job::start(&self.command, revision)?;
+            job.supervise(lost, &mut signals, MAX_GRACE.min(ttl / 10)).await
+        };
+        let outcome = holding.await;
+        client.disconnect();
+        client.timeout = client.timeout.min(ttl);
+        if lease::revoke(client, id).await.is_err() && outcome.is_ok() {
+            note(&format!("the lock could not be released; it ends within {ttl:?}"));
+        }
+        outcome
+    }
+
+    /// Queues for the lock and waits. Returns the revision of the key, which is a fencing token.
+    async fn acquire(
+        &self,
+        client: &mut Client,
+        prefix: &[u8],
+        key: &Bytes,
+        id: i64,
+    ) -> Result<i64> {
+        let put = PutRequest { key: key.clone(), lease: id, ..PutRequest::default() };
+        let revision = write_if(client, key, 0, Request::RequestPut(put)).await?;
+        let request = RangeRequest {
+            limit: 1,
+            max_create_revision: revision - 1,
+            sort_order: SortOrder::Descend.into(),
+            sort_target: SortTarget::Create.into(),
+            ..Span::prefix(prefix).request(View::default())
+        };
+        let mut patience = pin!(async {
+            match self.wait {
+                Some(wait) => sleep(wait).await,
+                None => pending().await,
+            }
+        });
+        while let Some(ahead) = client.range(request.clone()).await?.kvs.pop() {
+            let held = format!("the lock is taken by `{}`", shown(&ahead.key));
+            if is_interactive() {
+                note(&format!("waiting: {held}"));
+            }
+            select! {
+                () = deletion(client, &ahead.key, ahead.create_revision) => {}
+                () = &mut patience => {
+                    return Err(Error::new(Exit::Conflict, held, "try later, or raise --wait"));
+                }
+            }
+        }
+        match client.get(key, View::default()).await? {
+            Some(own) if own.create_revision == revision => Ok(revision),
+            _ => Err(Error::failed("the place in the lock's queue was lost", "try again")),
+        }
+    }
+}
+
+/// Waits until the key that was created at this revision is gone. Outlasts all errors, because the
+/// renewals of the lease decide when the cluster has been away for too long.
+async fn deletion(client: &mut Client, key: &Bytes, created: i64) {
+    let span = Span::key(key.clone());
+    loop {
+        if let Ok(found) = client.range(span.request(View::default())).await {
+            if found.kvs.iter().all(|kv| kv.create_revision != created) {
+                return;
+            }
+            let mut watcher = Watcher::new(span.clone(), revision_of(found.header) + 1);
+            while let Ok(events) = watcher.events(client).await {
+                if events.iter().any(|event| event.r#type() == EventType::Delete) {
+                    return;
+                }
+            }
+        }
+        sleep(PAUSE).await;
+    }
+}
+
+/// Signals that ask this process to end.
+struct Signals([unix::Signal; 3]);
+
+impl Signals {
+    fn new() -> io::Result<Self> {
+        let kinds = [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()];
+        let [interrupt, terminate, hangup] = kinds.map(unix::signal);
+        Ok(Self([interrupt?, terminate?, hangup?]))
+    }
+
+    async fn next(&mut self) -> Signal {
+        let [interrupt, terminate, hangup] = &mut self.0;
+        select! {
+            _ = interrupt.recv() => Signal::INT,
+            _ = terminate.recv() => Signal::TERM,
+            _ = hangup.recv() => Signal::HUP,
+        }
+    }
+}
+
+/// The running command.
+struct Job {
+    child: Child,
+    /// Whether the command has its own process group, so that signals reach its children too. On a
+    /// terminal it has none, because only the foreground group may read there.
+    has_group: bool,
+    exits: unix::Signal,
+}
+
+impl Job {
+    fn start(words: &[OsString], revision: i64) -> Result<Self> {
+        let exits = unix::signal(SignalKind::child()).map_err(local("handle signals"))?;
+        let program = words.first().cloned().unwrap_or_default();
+        let mut command = Command::new(&program);
+        command.args(words.iter().skip(1)).env("LOCK_REVISION", revision.to_string());
+        let has_group = !is_interactive();
+        if has_group {
+            command.process_group(0);
+        }
+        // If this process is killed, nothing renews the lease, so the command must end too.
+        #[cfg(target_os = "linux")]
+        {
+            let tie = || Ok(rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?);
+            // SAFETY: the closure makes one system call, and neither allocates nor takes a lock.
+            unsafe { command.pre_exec(tie) };
+        }
+        let child = command.spawn().map_err(|cause| {
+            let what = format!("cannot run {}: {cause}", program.display());
+            Error::failed(what, "name a program after --; for a line of shell, write sh -c '…'")
+        })?;
+        Ok(Self { child, has_group, exits })
+    }
+
+    /// Waits for the command, passes signals on, and stops it if the lock is lost.
+    async fn supervise(
+        mut self,
+        lost: impl Future<Output = String>,
+        signals: &mut Signals,
+        grace: Duration,
+    ) -> Result<()> {
+        let mut lost = pin!(lost);
+        let cause = loop {
+            select! {
+                biased;
+                cause = &mut lost => break cause,
+                code = self.wait() => return match code? {
+                    0 => Ok(()),
+                    code => Err(Error::silent(code)),
+                },
+                // The terminal has sent its Ctrl-C to the command as well.
+                signal = signals.next() => if self.has_group || signal != Signal::INT {
+                    self.signal(signal);
+                },
+            }
+        };
+        self.signal(Signal::TERM);
+        if timeout(grace, self.wait()).await.is_err() || self.has_group {
+            self.signal(Signal::KILL);
+        }
+        self.wait().await?;
+        let remedy = "the command was stopped, so check how far it got";
+        Err(Error::new(Exit::Unknown, format!("the lock was lost: {cause}"), remedy))
+    }
+
+    /// Returns the exit code as a shell reports it.
+    async fn wait(&mut self) -> Result<i32> {
+        loop {
+            if let Some(status) = self.child.try_wait().map_err(local("wait for the command"))? {
+                return Ok(status.code().unwrap_or(128 + status.signal().unwrap_or(0)));
+            }
+            self.exits.recv().await;
+        }
+    }
+
+    fn signal(&self, signal: Signal) {
+        let send = if self.has_group { kill_process_group } else { kill_process };
+        let _may_have_ended = send(Pid::from_child(&self.child), signal);
+    }
+}

@@ -1,0 +1,82 @@
+//! `compact` and `alarm`.
+
+use metastore_proto::etcdserverpb::{
+    AlarmMember, AlarmRequest, AlarmResponse, CompactionRequest, alarm_request::AlarmAction,
+};
+use serde_json::json;
+
+use crate::{
+    args::{self, View},
+    client::{Client, Mode},
+    error::Result,
+    members::id_text,
+    output::{Output, confirm, is_interactive},
+    quantity::parse_count,
+    scan::Span,
+};
+
+#[derive(Debug, Clone, clap::Args)]
+pub struct Compact {
+    /// Oldest revision that stays readable.
+    #[arg(value_parser = args::revision, required_unless_present = "keep")]
+    revision: Option<i64>,
+    /// Keep this many revisions before the newest.
+    #[arg(long, value_name = "N", value_parser = parse_count::<i64>, conflicts_with = "revision")]
+    keep: Option<i64>,
+    /// Do not ask.
+    #[arg(short, long)]
+    yes: bool,
+}
+
+impl Compact {
+    pub(crate) async fn run(self, client: &mut Client, out: &mut Output) -> Result<()> {
+        let newest = client.revision(&Span::prefix(b""), View::default()).await?;
+        let revision = self.revision.unwrap_or((newest - self.keep.unwrap_or(0)).max(1));
+        if !self.yes && is_interactive() {
+            confirm(&format!("Discard the history before revision {revision} of {newest}?"))?;
+            client.disconnect();
+        }
+        let request = CompactionRequest { revision, physical: false };
+        match client.call(Mode::Write, "KV/Compact", request).await {
+            Ok(()) => {}
+            // An earlier compaction has done the work.
+            Err(error) if error.says("has been compacted") => {}
+            Err(error) => return Err(error),
+        }
+        let text = format!("the history before revision {revision} is compacted");
+        out.report(&text, &json!({"revision": revision}))
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, clap::Subcommand)]
+pub enum Alarm {
+    /// List the alarms, each after its member.
+    List,
+    /// Disarm all alarms, and list them.
+    Disarm,
+}
+
+impl Alarm {
+    pub(crate) async fn run(self, client: &mut Client, out: &mut Output) -> Result<()> {
+        for raised in alarms(client).await? {
+            let AlarmMember { member_id, alarm } = raised;
+            if self == Self::Disarm {
+                let action = AlarmAction::Deactivate.into();
+                let request = AlarmRequest { action, member_id, alarm };
+                let () = client.call(Mode::Write, "Maintenance/Alarm", request).await?;
+            }
+            let (member, alarm) = (id_text(member_id), alarm_name(&raised));
+            out.report(&format!("{member} {alarm}"), &json!({"member": member, "alarm": alarm}))?;
+        }
+        Ok(())
+    }
+}
+
+pub async fn alarms(client: &mut Client) -> Result<Vec<AlarmMember>> {
+    let answer = client.call(Mode::Read, "Maintenance/Alarm", AlarmRequest::default()).await;
+    answer.map(|answer: AlarmResponse| answer.alarms)
+}
+
+pub fn alarm_name(raised: &AlarmMember) -> String {
+    raised.alarm().as_str_name().to_lowercase()
+}

@@ -1,0 +1,247 @@
+//! `member` and `leader`.
+
+use metastore_proto::etcdserverpb::{
+    Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
+    MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest, MoveLeaderRequest,
+};
+use serde_json::{Value, json};
+
+use crate::{
+    client::{Client, Mode},
+    error::{Error, Result},
+    output::{Output, confirm, is_interactive, note},
+    status,
+};
+
+#[derive(Debug, Clone, clap::Subcommand)]
+pub enum Membership {
+    /// List the members, as the asked one knows them; works without a majority.
+    List,
+    /// Add a member, and print the command that starts it.
+    Add {
+        /// URL at which the other members reach the new one.
+        #[arg(value_parser = peer_url)]
+        peer_url: String,
+        /// Keep the member without a vote until it is promoted.
+        #[arg(long)]
+        learner: bool,
+    },
+    /// Remove a member for good.
+    Remove {
+        /// Id or name of the member.
+        member: String,
+        /// Do not ask.
+        #[arg(short, long)]
+        yes: bool,
+    },
+    /// Give a learner a vote.
+    Promote {
+        /// Id or name of the member.
+        member: String,
+    },
+    /// Change the peer URL of a member.
+    Update {
+        /// Id or name of the member.
+        member: String,
+        /// URL at which the other members reach it from now on.
+        #[arg(value_parser = peer_url)]
+        peer_url: String,
+    },
+    /// Replace a member that has lost its disk, and print the command that starts the new one.
+    Replace {
+        /// Id or name of the member.
+        member: String,
+        /// Peer URL of the new member [default: that of the old one].
+        #[arg(value_parser = peer_url)]
+        peer_url: Option<String>,
+        /// Do not ask.
+        #[arg(short, long)]
+        yes: bool,
+    },
+}
+
+impl Membership {
+    pub(crate) async fn run(self, client: &mut Client, out: &mut Output) -> Result<()> {
+        let mode = if matches!(self, Self::List) { Mode::Local } else { Mode::Read };
+        let members = list(client, mode).await?;
+        let (done, id) = match self {
+            Self::List => {
+                let rows: Vec<_> = members.iter().map(describe).collect();
+                return out.table(&["id", "name", "learner", "peer_urls", "client_urls"], &rows);
+            }
+            Self::Add { peer_url, learner: is_learner } => {
+                let new = Member { peer_ur_ls: vec![peer_url], is_learner, ..Member::default() };
+                return add(client, out, new).await;
+            }
+            Self::Replace { member, peer_url, yes } => {
+                return replace(client, out, &members, &member, peer_url, yes).await;
+            }
+            Self::Remove { member, yes } => {
+                let member = find(&members, &member)?;
+                remove(client, member, yes).await?;
+                ("removed", member.id)
+            }
+            Self::Promote { member } => {
+                let request = MemberPromoteRequest { id: find(&members, &member)?.id };
+                let () = client.call(Mode::Write, "Cluster/MemberPromote", request).await?;
+                ("promoted", request.id)
+            }
+            Self::Update { member, peer_url } => {
+                let id = find(&members, &member)?.id;
+                let request = MemberUpdateRequest { id, peer_ur_ls: vec![peer_url] };
+                let () = client.call(Mode::Write, "Cluster/MemberUpdate", request).await?;
+                ("updated", id)
+            }
+        };
+        out.report(&format!("{done} member {}", id_text(id)), &json!({"id": id_text(id)}))
+    }
+}
+
+fn peer_url(text: &str) -> Result<String, String> {
+    let url = text.trim_end_matches('/').to_ascii_lowercase();
+    let is_valid = url.parse().is_ok_and(|uri: http::Uri| {
+        let is_bare = uri.path() == "/" && !url.contains(['?', '#', '@', ',']);
+        is_bare && matches!((uri.scheme_str(), uri.port_u16()), (Some("http" | "https"), Some(1..)))
+    });
+    if is_valid { Ok(url) } else { Err("write http://host:port or https://host:port".into()) }
+}
+
+/// Returns whether an id is one of metastore's small numbers, and not one of etcd's hashes.
+fn is_small(id: u64) -> bool {
+    u32::try_from(id).is_ok()
+}
+
+/// Returns an id as the member's own log shows it.
+pub fn id_text(id: u64) -> String {
+    if is_small(id) { id.to_string() } else { format!("{id:x}") }
+}
+
+pub fn describe(member: &Member) -> Value {
+    json!({
+        "id": id_text(member.id), "name": member.name, "learner": member.is_learner,
+        "peer_urls": member.peer_ur_ls, "client_urls": member.client_ur_ls,
+    })
+}
+
+pub async fn list(client: &mut Client, mode: Mode) -> Result<Vec<Member>> {
+    let request = MemberListRequest { linearizable: mode != Mode::Local };
+    let answer: MemberListResponse = client.call(mode, "Cluster/MemberList", request).await?;
+    Ok(answer.members)
+}
+
+fn find<'a>(members: &'a [Member], typed: &str) -> Result<&'a Member> {
+    let mut meant = members.iter().filter(|Member { id, name, .. }| {
+        let names = [id_text(*id), id.to_string(), format!("{id:#x}"), name.clone()];
+        !typed.is_empty() && names.iter().any(|name| name.eq_ignore_ascii_case(typed))
+    });
+    let what = match (meant.next(), meant.next()) {
+        (Some(member), None) => return Ok(member),
+        (None, _) => format!("there is no member `{typed}`"),
+        _ => format!("several members are called `{typed}`"),
+    };
+    Err(Error::failed(what, "name an id from `metastore member list`"))
+}
+
+async fn remove(client: &mut Client, member: &Member, yes: bool) -> Result<()> {
+    if !yes && is_interactive() {
+        let urls = member.peer_ur_ls.join(",");
+        confirm(&format!("Remove member {} at {urls} for good?", id_text(member.id)))?;
+        client.disconnect();
+    }
+    client.call(Mode::Write, "Cluster/MemberRemove", MemberRemoveRequest { id: member.id }).await
+}
+
+async fn replace(
+    client: &mut Client,
+    out: &mut Output,
+    members: &[Member],
+    typed: &str,
+    peer_url: Option<String>,
+    yes: bool,
+) -> Result<()> {
+    let old = find(members, typed)?;
+    let (id, mut new) = (id_text(old.id), old.clone());
+    if status::of_member(client, old).await.is_some() {
+        return Err(Error::failed(format!("member {id} is running"), "check the id, or stop it"));
+    }
+    if let Some(url) = peer_url.filter(|url| !old.peer_ur_ls.contains(url)) {
+        if members.iter().any(|other| other.peer_ur_ls.contains(&url)) {
+            return Err(Error::failed(format!("another member has {url}"), "name a free peer URL"));
+        }
+        (new.peer_ur_ls, new.client_ur_ls) = (vec![url], Vec::new());
+    }
+    remove(client, old, yes).await?;
+    let urls = new.peer_ur_ls.join(",");
+    add(client, out, new).await.map_err(|error| {
+        let what = format!("member {id} is removed, but adding the new one failed: {}", error.what);
+        Error::new(error.exit, what, format!("run `metastore member add {urls}`"))
+    })
+}
+
+async fn add(client: &mut Client, out: &mut Output, mut new: Member) -> Result<()> {
+    let request =
+        MemberAddRequest { peer_ur_ls: new.peer_ur_ls.clone(), is_learner: new.is_learner };
+    let answer: MemberAddResponse = client.call(Mode::Write, "Cluster/MemberAdd", request).await?;
+    new.id = answer.member.map_or(0, |member| member.id);
+    let (id, start) = (id_text(new.id), start_command(&new, &answer.members));
+    if !out.is_json {
+        note(&format!(
+            "added member {id}; start it with an empty data directory, adding your options for \
+             clients and TLS:"
+        ));
+    }
+    out.report(&start, &json!({"id": id, "peer_urls": new.peer_ur_ls, "start": start}))
+}
+
+/// Returns the line of shell that starts a new member, in the kind of options that its cluster has.
+fn start_command(new: &Member, members: &[Member]) -> String {
+    let quoted = |text: &str| shlex::try_quote(text).unwrap_or_default().into_owned();
+    let name = |member: &Member| match if member.id == new.id { &new.name } else { &member.name } {
+        _ if is_small(new.id) => member.id.to_string(),
+        name if name.is_empty() => format!("member-{:x}", member.id),
+        name => name.clone(),
+    };
+    let entries = members.iter().flat_map(|member| {
+        member.peer_ur_ls.iter().map(move |url| format!("{}={url}", name(member)))
+    });
+    let (own, cluster) = (quoted(&name(new)), quoted(&entries.collect::<Vec<_>>().join(",")));
+    if is_small(new.id) {
+        let port =
+            new.client_ur_ls.first().and_then(|url| url.parse::<http::Uri>().ok()?.port_u16());
+        let port = port.map(|port| format!(" --port {port}")).unwrap_or_default();
+        return format!("metastore --id {own} --join --cluster {cluster}{port}");
+    }
+    let urls = quoted(&new.peer_ur_ls.join(","));
+    format!(
+        "etcd --name {own} --initial-cluster-state existing --initial-cluster {cluster} \
+         --initial-advertise-peer-urls {urls} --listen-peer-urls {urls}"
+    )
+}
+
+#[derive(Debug, Clone, clap::Args)]
+pub struct Leader {
+    /// Id or name of the member that is to lead.
+    member: Option<String>,
+}
+
+impl Leader {
+    pub(crate) async fn run(self, client: &mut Client, out: &mut Output) -> Result<()> {
+        let members = list(client, Mode::Read).await?;
+        let status = status::of(client).await?;
+        let leader = members.iter().find(|member| member.id == status.leader);
+        let leader = leader.ok_or_else(|| Error::refused("no leader"))?;
+        let target = self.member.map_or(Ok(leader), |typed| find(&members, &typed))?;
+        if target.id != leader.id {
+            // Only the leader takes this request.
+            let found = status::of_member(client, leader).await;
+            let (mut at_leader, _) = found.ok_or_else(|| {
+                Error::failed("the leader cannot be reached", "add its URL to --endpoints")
+            })?;
+            let request = MoveLeaderRequest { target_id: target.id };
+            let () = at_leader.call(Mode::Write, "Maintenance/MoveLeader", request).await?;
+            client.has_written = true;
+        }
+        let text = format!("{} {}", id_text(target.id), target.client_ur_ls.join(","));
+        out.report(&text, &describe(target))
+    }
+}

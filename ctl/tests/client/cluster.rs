@@ -1,0 +1,63 @@
+//! The commands for members, alarms and users.
+
+use metastore_harness::testing::{Cluster, free_port};
+
+use crate::Shell;
+
+pub fn administration(sh: &Shell) {
+    assert_eq!(sh.ok("$M status | awk '{print NF, $3, $8}'"), "9 ROLE ALARMS\n9 leader -\n");
+    assert_eq!(sh.json("$M status")["id"], sh.json("$M leader")["id"]);
+    let [first, second] = [(); 2].map(|()| format!("http://127.0.0.1:{}", free_port()));
+    let added = sh.json(&format!("$M member add {first}/ --learner"));
+    assert!(added["start"].to_string().contains(&first), "{added}");
+    let id = &added["id"];
+    sh.fails(&format!("$M member promote {id}"), 1, "in sync");
+    assert!(sh.ok("$M status").contains("unstarted"));
+    assert!(sh.ok(&format!("$M member update {id} {second} && $M member list")).contains(&second));
+    sh.fails(&format!("$M member remove {id} && $M member remove {id}"), 1, "no member");
+
+    sh.fails("$M auth enable", 1, "user add root");
+    sh.ok(r"set -e; printf 'se cret\r\n' | $M user add root; $M user grant root root
+        echo old | $M user add ada; echo new | $M user passwd ada; $M role add app
+        $M role grant app ReadWrite app/ --prefix; $M user grant ada app");
+    assert_eq!(sh.ok("$M user get ada; $M role get app"), "app\nreadwrite app/ --prefix\n");
+    sh.ok("$M auth enable");
+    sh.fails("$M get app/k", 1, "requires a login");
+    sh.fails("$M get app/k --user ada:old", 1, "check --user and the password");
+    sh.fails("$M put other v --user ada:new", 1, "permission denied");
+    sh.ok("METASTORE_USER=ada METASTORE_PASSWORD=new METASTORE_OUTPUT= $M put app/k v");
+    assert_eq!(sh.ok("$M ls app/ --user ada:new"), "app/k\n");
+    sh.ok("$M health --user ada:new && $M auth disable --user 'root:se cret'");
+    sh.ok("$M role revoke app app/ --prefix && $M user revoke ada app");
+    assert_eq!(sh.ok("$M user get ada; $M role get app"), "");
+    sh.ok("$M user del ada && $M role del app");
+    assert_eq!(sh.ok("$M user list; $M role list"), "root\n");
+}
+
+#[tokio::test]
+async fn the_printed_command_replaces_a_member() {
+    let mut cluster = Cluster::start(3).await;
+    let sh = Shell::of(&cluster, &[1]);
+    sh.until("$M leader 2").await;
+    assert_eq!(cluster.leader().await, 2);
+    sh.fails("$M member replace 3", 1, "is running");
+    cluster.node_mut(3).kill();
+    assert!(sh.ok("$M status").contains("unreachable"));
+    let start = sh.ok("$M member replace 3").replacen("metastore", "$M", 1);
+    let dir = cluster.dir().display();
+    let _new = sh.start(&format!("cd '{dir}' && exec {} 2>new.log", start.trim()));
+    sh.until("$M status | grep '^4 .* follower'").await;
+}
+
+#[tokio::test]
+async fn an_alarm_fails_the_status_until_it_is_disarmed() {
+    let cluster = Cluster::start(1).await;
+    let sh = Shell::of(&cluster, &[1]);
+    let alarm = r#"{"action":"ACTIVATE","memberID":"1","alarm":"NOSPACE"}"#;
+    cluster.http(1).expect(200, http::Method::POST, "/v3/maintenance/alarm", alarm).await;
+    assert!(sh.start("$M status").ends(1).0.contains("nospace"));
+    sh.fails("$M put k v", 1, "alarm disarm");
+    assert_eq!(sh.ok("$M alarm disarm && $M alarm list"), "1 nospace\n");
+    assert_eq!(sh.ok("$M auth status"), "disabled\n");
+    assert!(sh.json("$M status")["uptime_s"].is_u64());
+}

@@ -1,0 +1,92 @@
+//! Members that are down, frozen or without a leader, and answers that get lost.
+
+use std::io;
+
+use metastore_harness::testing::{Cluster, free_port};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::{TcpListener, TcpStream},
+};
+
+use crate::Shell;
+
+/// Relays a connection over HTTP/2, and hangs up in place of the first answer.
+async fn lose_answer(mut client: TcpStream, port: u16) -> io::Result<()> {
+    const DATA_FRAME: u8 = 0;
+    let mut server = TcpStream::connect(("127.0.0.1", port)).await?;
+    let ((mut requests, mut back), (mut answers, mut forth)) = (client.split(), server.split());
+    let answering = async {
+        loop {
+            let mut frame = vec![0; 9];
+            answers.read_exact(&mut frame).await?;
+            if frame[3] == DATA_FRAME {
+                return Ok(());
+            }
+            frame.resize(9 + usize::from(u16::from_be_bytes([frame[1], frame[2]])), 0);
+            answers.read_exact(&mut frame[9..]).await?;
+            back.write_all(&frame).await?;
+        }
+    };
+    tokio::select! {
+        end = answering => end,
+        end = tokio::io::copy(&mut requests, &mut forth) => end.map(drop),
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lost_answer_repeats_a_read_but_never_a_write() {
+    let cluster = Cluster::start(1).await;
+    let proxy = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let port = cluster.node(1).client_port();
+    let sh = Shell(format!("{}, 127.0.0.1:{port}/", proxy.local_addr().unwrap()));
+    tokio::spawn(async move {
+        while let Ok((client, _)) = proxy.accept().await {
+            tokio::spawn(lose_answer(client, port));
+        }
+    });
+    sh.fails("$M put k v", 5, "outcome unknown");
+    assert_eq!(sh.json("$M get k")["version"], 1);
+}
+
+#[tokio::test]
+async fn commands_move_on_until_the_majority_is_lost() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.lead(3).await;
+    let sh = Shell::of(&cluster, &[1, 2, 3]);
+    let mut watch = sh.start("exec $M watch k --rev 2 -n 3");
+    let mut lock = sh.start("$M put k a; exec $M lock l --ttl 8 -- sh -c 'echo held; sleep 60'");
+    watch.read_until("2 put k a\n");
+    lock.read_until("held\n");
+    cluster.node_mut(1).pause();
+    sh.ok("$M put k b");
+    let frozen = Shell::of(&cluster, &[1]);
+    frozen.fails("$M put k never --timeout 200ms", 1, "did not answer within 200ms");
+    cluster.node_mut(1).kill();
+    frozen.fails("$M put k never", 1, "Connection refused");
+    sh.ok("$M put k c");
+    assert_eq!(watch.ends(0).0, "4 put k b\n5 put k c\n");
+    assert_eq!(sh.start("$M health").ends(1).0.matches(" healthy").count(), 2);
+    assert_eq!(lock.child().try_wait().unwrap(), None);
+
+    cluster.node_mut(2).kill();
+    assert!(lock.ends(5).1.contains("the lock was lost"));
+    sh.until("$M get k --timeout 1s 2>&1 | grep 'has no leader'").await;
+    sh.fails("$M put k never --timeout 2s", 1, "has no leader");
+    sh.fails("$M status", 1, "no working majority (1 of 3");
+    assert_eq!(sh.ok("$M get k --stale"), "c");
+}
+
+#[tokio::test]
+async fn tls_works_and_a_wrong_certificate_is_explained() {
+    let (dir, port, peer) = (tempfile::tempdir().unwrap(), free_port(), free_port());
+    let sh = Shell(format!("https://127.0.0.1:{port}"));
+    let inside = |line: &str| format!("cd '{}' && {line}", dir.path().display());
+    sh.ok(&inside("$M cert ca --dir a && $M cert member localhost --dir a && $M cert ca --dir b"));
+    let _member = sh.start(&inside(&format!(
+        "exec $M --port {port} --cluster http://127.0.0.1:{peer} \
+         --cert-file a/member-localhost.crt --key-file a/member-localhost.key 2>log"
+    )));
+    sh.until(&inside("$M put k v --cacert a/ca.crt")).await;
+    assert_eq!(sh.ok(&inside("$M ls --cacert a/ca.crt")), "k\n");
+    sh.fails(&inside("$M put k v --cacert b/ca.crt"), 1, "is not signed by a CA");
+}
