@@ -108,7 +108,9 @@ fn read(input: impl Read, name: &str) -> Result<Pairs> {
     let mut text = BufReader::with_capacity(HEAD, copy);
     let mut pairs = Pairs { spool: Spool::new()?, seen: HashSet::new(), leased: 0, flagged: 0 };
     let parsed = match text.fill_buf().map_err(unusable)?.trim_ascii_start() {
-        [] | [b'{' | b'[', ..] => objects::read(text, &mut pairs),
+        // A failed export leaves such a file.
+        [] => Err("it is empty".into()),
+        [b'{' | b'[', ..] => objects::read(text, &mut pairs),
         [b'P', b'K', 3, 4, ..] | [0x1f, 0x8b, ..] => {
             Err("it is a workbook or an archive, not CSV or JSON".into())
         }
@@ -186,6 +188,7 @@ mod tests {
         for (file, cause) in [
             (&b"a,1\n"[..], "header"),
             (b"key,value\r\na,1\r\n\r\na,2\r\n", "second time at line 4"),
+            (b"\n", "empty"),
             (b"key,value\na,1,5\n", "more fields than the header"),
             (b"key,value\na\n", "the value is missing at line 2"),
             (b"key,value\na,\"1\nb,2\n", "quote is not closed at line 2"),

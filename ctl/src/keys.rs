@@ -99,14 +99,15 @@ impl Put {
     }
 
     fn value(&self) -> Result<Bytes> {
+        let remedy = "write it after the key, or @FILE, or - for standard input";
+        let missing = || Error::usage("the value is missing", remedy);
         match self.value.as_ref().map(|value| &value.0[..]) {
-            None if is_interactive() => Err(Error::usage(
-                "the value is missing",
-                "write it after the key, or @FILE, or - for standard input",
-            )),
-            None | Some(b"-") if !self.literal => read_file(Path::new("-")),
+            None if is_interactive() => Err(missing()),
+            // A script with an unset variable must not erase the value.
+            None => Some(read_file(Path::new("-"))?).filter(|v| !v.is_empty()).ok_or_else(missing),
+            Some(b"-") if !self.literal => read_file(Path::new("-")),
             Some([b'@', path @ ..]) if !self.literal => read_file(OsStr::from_bytes(path).as_ref()),
-            value => Ok(Bytes::copy_from_slice(value.unwrap_or_default())),
+            Some(value) => Ok(Bytes::copy_from_slice(value)),
         }
     }
 }

@@ -5,11 +5,12 @@
 
 use std::{
     ffi::OsString,
-    future::pending,
+    future::{pending, poll_fn},
     io,
     os::unix::process::{CommandExt as _, ExitStatusExt as _},
     pin::pin,
     process::{Child, Command},
+    task::Poll,
 };
 
 use bytes::Bytes;
@@ -156,22 +157,32 @@ async fn deletion(client: &mut Client, key: &Bytes, created: i64) {
 }
 
 /// Signals that ask this process to end.
-struct Signals([unix::Signal; 3]);
+struct Signals(Vec<(Signal, unix::Signal)>);
 
 impl Signals {
+    /// Catches the signals, except those that are ignored, as SIGHUP is under `nohup`.
     fn new() -> io::Result<Self> {
-        let kinds = [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()];
-        let [interrupt, terminate, hangup] = kinds.map(unix::signal);
-        Ok(Self([interrupt?, terminate?, hangup?]))
+        let heeded = [Signal::INT, Signal::TERM, Signal::HUP].into_iter().filter(is_heeded);
+        let caught = heeded.map(|signal| Ok((signal, unix::signal(signal.as_raw().into())?)));
+        caught.collect::<io::Result<_>>().map(Self)
     }
 
     async fn next(&mut self) -> Signal {
-        let [interrupt, terminate, hangup] = &mut self.0;
-        select! {
-            _ = interrupt.recv() => Signal::INT,
-            _ = terminate.recv() => Signal::TERM,
-            _ = hangup.recv() => Signal::HUP,
-        }
+        poll_fn(|cx| {
+            let mut all = self.0.iter_mut();
+            let came = all.find_map(|(signal, at)| at.poll_recv(cx).is_ready().then_some(*signal));
+            came.map_or(Poll::Pending, Poll::Ready)
+        })
+        .await
+    }
+}
+
+fn is_heeded(signal: &Signal) -> bool {
+    // SAFETY: zeroes are a valid `sigaction`, and without a new action the call only fills it in.
+    unsafe {
+        let mut action: libc::sigaction = std::mem::zeroed();
+        libc::sigaction(signal.as_raw(), std::ptr::null(), &raw mut action);
+        action.sa_sigaction != libc::SIG_IGN
     }
 }
 

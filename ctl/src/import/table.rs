@@ -95,7 +95,7 @@ pub fn read(mut text: BufReader<File>, pairs: &mut Pairs) -> Result<(), String> 
     let head = text.fill_buf().map_err(|cause| cause.to_string())?;
     let headers = b",;\t|".iter().filter_map(|delimiter| Header::find(head, *delimiter));
     let header = headers.min_by_key(|header| header.number).ok_or(
-        "it is neither JSON nor CSV whose header has one column \"key\" and one column \"value\"",
+        "it begins neither with JSON nor with a CSV header that has \"key\" and \"value\" once each",
     )?;
     let rows = reader(text.by_ref().chain(LAST_ROW), header.delimiter).into_byte_records();
     for row in rows.skip(header.number + 1) {

@@ -21,6 +21,7 @@ pub fn values_and_conditions(sh: &Shell) {
     assert_eq!(sh.ok("$M get k --rev 3 && $M get k --stale"), "true-5");
     sh.ok(r"printf '\377\000' | $M put bytes @/dev/stdin");
     assert_eq!(sh.json("$M get bytes")["value_base64"], "/wA=");
+    sh.fails("$M put k </dev/null", 2, "the value is missing");
     sh.fails("$M put k - </dev/zero", 1, "larger than 16 MiB");
     sh.fails("head -c 3000000 /dev/zero | $M put k", 1, "--max-request-bytes");
 
@@ -105,6 +106,9 @@ pub fn leases_and_locks(sh: &Shell) {
     next.read_until("held\n");
     sh.ok("$M del l/ --prefix");
     assert_eq!(next.ends(5).0, "");
+
+    sh.start("$M lock l -- sh -c 'kill $PPID; sleep 60'").ends(143);
+    sh.ok("nohup $M lock l --wait 0 -- sh -c 'kill -HUP $PPID $$'");
 }
 
 #[tokio::test]
