@@ -122,7 +122,8 @@ impl Client {
     {
         let send = async |channel, metadata| {
             let request = futures_util::stream::iter([request.clone()]).boxed();
-            let mut answers = open(channel, metadata, mode, method, request).await?;
+            let opened = open(channel, metadata, mode, method, request).await;
+            let mut answers = opened.map_err(|status| doubted(mode, method, status))?;
             let answer = answers.message().await?;
             answers.trailers().await?;
             answer.ok_or_else(|| Status::internal("the answer is empty"))
@@ -278,6 +279,15 @@ impl Client {
             patience *= 2;
         }
     }
+}
+
+/// Makes a lost leader an unknown outcome for changes of members. Their answer lists the members,
+/// and that read can fail after the change was applied.
+fn doubted(mode: Mode, method: &str, status: Status) -> Status {
+    let is_change = mode == Mode::Write && method.starts_with("Cluster/");
+    let is_lost =
+        Verdict::of(&status) == Verdict::NotApplied && status.message().contains("leader");
+    if is_change && is_lost { Status::unknown("the leader was lost") } else { status }
 }
 
 async fn dial(endpoint: Endpoint) -> Result<Channel, Unusable> {
