@@ -9,6 +9,7 @@ mod addresses;
 mod bench;
 mod cert;
 mod client;
+mod ctl;
 mod etcd;
 mod manual;
 mod playground;
@@ -39,6 +40,7 @@ pub use addresses::AddressArgs;
 pub use bench::BenchArgs;
 pub use cert::{CaArgs, CertCommand, ClientCertArgs, MemberArgs, OutputArgs};
 pub use client::{ClientArgs, Secret};
+pub use ctl::ClientCommand;
 pub use etcd::EtcdArgs;
 pub use manual::{CompletionsArgs, ManArgs};
 pub use playground::PlaygroundArgs;
@@ -91,6 +93,9 @@ pub struct Cli {
 /// Commands other than running a node.
 #[derive(Debug, Clone, Subcommand)]
 pub enum Command {
+    /// Commands of the client.
+    #[command(flatten)]
+    Client(ClientCommand),
     /// Measure the throughput and latency of a metastore or etcd cluster.
     Bench(BenchArgs),
     /// Make certificates for TLS: a CA, and what it signs for members and clients.
@@ -119,6 +124,7 @@ impl Command {
         match self {
             Self::Bench(bench) => bench.run(),
             Self::Cert(command) => command.run(),
+            Self::Client(command) => command.run(),
             Self::Completions(completions) => completions.run(),
             Self::Etcd(etcd) => etcd.run(),
             Self::Playground(playground) => playground.run(),

@@ -3,9 +3,9 @@
 use super::page::{Page, assert_none, pages, paths_below, root};
 
 /// Directories with sources.
-const SOURCES: [&str; 12] = [
-    ".cargo", ".ci", "bench", "deploy", "docs", "fuzz", "harness", "proof", "proto", "scripts",
-    "src", "tests",
+const SOURCES: [&str; 13] = [
+    ".cargo", ".ci", "bench", "ctl", "deploy", "docs", "fuzz", "harness", "proof", "proto",
+    "scripts", "src", "tests",
 ];
 
 fn broken_links(page: &Page) -> Vec<String> {
