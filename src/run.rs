@@ -96,12 +96,6 @@ async fn serve(config: Config, clients: &Handle, stop: &Stop, logger: Logger) ->
     supervisor::ready(&logger);
     let ended = tokio::select! {
         ended = serving.node.ended() => {
-            if ended.is_ok() {
-                // In etcd's words, because start scripts wait for them.
-                slog::warn!(logger, "server error";
-                    "error" => "the member has been permanently removed from the cluster");
-                slog::warn!(logger, "data-dir used by this member must be removed");
-            }
             supervisor::stopping(&logger);
             ended
         }

@@ -10,6 +10,8 @@ mod deployments;
 mod files;
 #[path = "etcd_command_line/flags.rs"]
 mod flags;
+#[path = "etcd_command_line/forks.rs"]
+mod forks;
 #[path = "etcd_command_line/listeners.rs"]
 mod listeners;
 #[path = "etcd_command_line/logs.rs"]

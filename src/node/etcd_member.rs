@@ -1,14 +1,14 @@
 //! Tasks of a member with etcd's command line: it publishes its name and client URLs, and writes
 //! the log lines that scripts for etcd wait for.
 
-use std::{fs, io, io::Write as _, path::Path, time::Duration};
+use std::{path::Path, time::Duration};
 
-use tempfile::NamedTempFile;
 use tokio::time::{sleep, timeout};
 
 use super::{
     Handle, Parts,
     handle::{Phase, Running},
+    markers::Marker,
     start::majority::already_bootstrapped,
 };
 use crate::{
@@ -16,11 +16,7 @@ use crate::{
     error::Fatal,
     machine,
     proto::{BindIncarnation, Identity, PublishMember, command::Op},
-    storage::rocks::sync_directory,
 };
-
-/// File with the member's id in hexadecimal, because neither the flags nor the path contain it.
-const ID_FILE: &str = "member-id";
 
 /// Pause between attempts to publish.
 const PAUSE: Duration = Duration::from_millis(200);
@@ -31,14 +27,11 @@ const PAUSE: Duration = Duration::from_millis(200);
 /// # Errors
 /// When the file cannot be read or is damaged.
 pub fn stored_member_id(dir: &Path) -> Result<Option<u64>, Fatal> {
-    let path = dir.join(ID_FILE);
-    match fs::read_to_string(&path) {
-        Ok(text) => match u64::from_str_radix(text.trim(), 16) {
-            Ok(id) if id != 0 => Ok(Some(id)),
-            _ => Err(Fatal::corrupt(format!("{} holds no member id", path.display()))),
-        },
-        Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(cause) => Err(Fatal::storage(format!("read {}", path.display()), cause)),
+    let Some(text) = Marker::MEMBER_ID.read(dir)? else { return Ok(None) };
+    let path = Marker::MEMBER_ID.path(dir);
+    match u64::from_str_radix(text.trim(), 16) {
+        Ok(id) if id != 0 => Ok(Some(id)),
+        _ => Err(Fatal::corrupt(format!("{} holds no member id", path.display()))),
     }
 }
 
@@ -47,14 +40,7 @@ pub(super) fn store_member_id(dir: &Path, id: u64) -> Result<(), Fatal> {
     if stored_member_id(dir)? == Some(id) {
         return Ok(());
     }
-    let path = dir.join(ID_FILE);
-    let written = NamedTempFile::new_in(dir).and_then(|mut file| {
-        writeln!(file, "{id:x}")?;
-        file.as_file().sync_all()?;
-        Ok(file.persist(&path)?)
-    });
-    written.map_err(|cause| Fatal::storage(format!("write {}", path.display()), cause))?;
-    sync_directory(dir)
+    Marker::MEMBER_ID.write(dir, &format!("{id:x}"))
 }
 
 impl Handle {
@@ -129,13 +115,17 @@ impl Parts {
         }
     }
 
-    /// Logs that this member was removed from its cluster.
-    pub(super) fn log_removal(&self) {
+    /// Stores and logs that this member was removed from its cluster.
+    pub(super) fn note_removal(&self) -> Result<(), Fatal> {
         slog::info!(self.logger, "removed from the cluster");
-        if self.config.etcd_member.is_some() {
+        if let Some(own) = &self.config.etcd_member {
+            // Members that a forced cluster has dismissed could otherwise elect a leader again.
+            Marker::REMOVED.write(&own.dir, "")?;
+            // In etcd's words, because start scripts wait for them.
             slog::warn!(self.logger, "server error";
                 "error" => "the member has been permanently removed from the cluster");
             slog::warn!(self.logger, "data-dir used by this member must be removed");
         }
+        Ok(())
     }
 }

@@ -25,6 +25,8 @@
 //! | `check` | compares the members' state hashes |
 //! | `upkeep` | auto-compaction, storage quota, freeing disk space |
 //! | `etcd_member` | publishes the name and URLs of a member with etcd's command line |
+//! | `lineage` | keeps apart two clusters that were founded with the same ids |
+//! | `markers` | small files with facts about this member alone |
 //! | `data_dir` | layout of the data directory |
 //! | `closing` | ends long-lived streams before a shutdown |
 
@@ -38,7 +40,9 @@ mod etcd_member;
 mod forwarding;
 mod handle;
 mod lease;
+mod lineage;
 mod log_thread;
+mod markers;
 mod overview;
 mod raft_task;
 mod role;
@@ -88,13 +92,15 @@ pub use overview::Overview;
 pub use role::Leadership;
 pub use start::{
     interfaces::main_address,
-    restored::{create_complete, found_imported, found_restored},
+    restored::{check_no_restore, create_complete, found_imported, found_restored},
 };
 pub use watch::control::{WatchControl, WatchNotices};
 
 use closing::StreamShutdown;
 use data_dir::DataDir;
 use handle::{NodeState, Phase};
+use lineage::Lineage;
+use markers::Marker;
 use service::Service;
 use start::founder::Founder;
 use tokens::Tokens;
@@ -130,6 +136,8 @@ pub(crate) struct Parts {
     metrics: Metrics,
     logger: Logger,
     founder: Arc<Founder>,
+    /// Present with etcd's command line.
+    lineage: Option<Arc<Lineage>>,
     /// Accepts the connections of peers, with or without TLS.
     acceptor: Acceptor,
     /// URL at which the other members reach this one. Set once this member listens.
@@ -201,6 +209,7 @@ impl Node {
             metrics,
             logger,
             founder: Arc::new(founder),
+            lineage: config.etcd_member.as_ref().map(|own| Arc::new(Lineage::new(own.dir.clone()))),
             acceptor,
             own_url: OnceLock::new(),
             removed: Arc::new(move || {
@@ -228,10 +237,7 @@ impl Node {
         tokio::select! {
             biased;
             Some(fatal) = self.fatal.recv() => Err(fatal),
-            _ = self.removed.wait_for(|removed| *removed) => {
-                self.parts.log_removal();
-                Ok(())
-            }
+            _ = self.removed.wait_for(|removed| *removed) => self.parts.note_removal(),
         }
     }
 
@@ -274,7 +280,13 @@ impl Parts {
     /// Continues from the stored state: as a member, or by forming or joining a cluster first. If
     /// the host name of this member has no address yet, a task waits for it after this returns.
     async fn begin(self: Arc<Self>, recovered: Recovered) -> Result<(), Fatal> {
-        let recovered = self.force_new_cluster(recovered)?;
+        if let Some(own) = &self.config.etcd_member
+            && Marker::REMOVED.read(&own.dir)?.is_some()
+        {
+            (self.removed)();
+            return Ok(());
+        }
+        let recovered = self.force_new_cluster(recovered).await?;
         let (urls, stored) = match recovered.identity {
             Some(identity) => {
                 let stored = self.open_state(&identity, &recovered)?;
@@ -284,7 +296,7 @@ impl Parts {
                     (self.removed)();
                     return Ok(());
                 }
-                self.check_rollback(identity, &recovered, &stored).await?;
+                self.check_with_peers(identity, &recovered, &stored).await?;
                 let url = self.own_url(&identity, &stored).await;
                 (self.own_urls(url, &stored.members()), Some((identity, stored)))
             }
@@ -319,6 +331,13 @@ impl Parts {
         stored: Option<(Identity, StateMachine<RocksEngine>)>,
     ) -> Result<(), Fatal> {
         let members = stored.as_ref().map(|(_, machine)| machine.members());
+        // Before the listener starts, so that no empty founder overlooks imported data.
+        if let Some(members) = &members
+            && !members.origin.is_empty()
+            && recovered.last == raftlog::FOUNDING_POSITION
+        {
+            self.founder.announce((**members).clone());
+        }
         let known = members.and_then(|members| {
             machine::member(&members, self.config.id).map(|member| member.peer_url.clone())
         });
@@ -365,6 +384,7 @@ impl Parts {
             handle: self.handle.clone(),
             data_dir: self.data_dir.clone(),
             founder: Arc::clone(&self.founder),
+            lineage: self.lineage.clone(),
             metrics: self.metrics.clone(),
             on_dismissed: self.on_dismissed(),
         });

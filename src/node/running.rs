@@ -71,7 +71,8 @@ impl Parts {
         machine: StateMachine<RocksEngine>,
     ) -> Result<(), Fatal> {
         let (inbox, mailbox) = transport::inbox::channel();
-        let directory = directory(identity, &recovered, &machine, self.own_url.get());
+        let directory =
+            self.guarded(directory(identity, &recovered, &machine, self.own_url.get()))?;
         let (databases, applied) = self.databases(&machine);
         let (newest, leases, nonce) = (Newest::default(), LeaseFeed::default(), rand::random());
         let (lease_sender, lease_questions) = tokio::sync::mpsc::channel(lease::MAX_WAITING);
@@ -134,6 +135,16 @@ impl Parts {
         };
         let threads = (log_thread, apply_thread, snapshot_thread, raft_task, check.thread);
         self.start_all(threads, running, leases, lease_questions, check.checking)
+    }
+
+    /// Gives the directory this member's lineage, and starts watching for another founding.
+    fn guarded(self: &Arc<Self>, directory: Directory) -> Result<Directory, Fatal> {
+        if let Some(lineage) = &self.lineage {
+            directory.set_lineage(lineage.load(directory.identity(), &directory.applied())?);
+            let (parts, directory) = (Arc::clone(self), directory.clone());
+            self.spawn_start(async move { parts.watch_founding(directory).await });
+        }
+        Ok(directory)
     }
 
     /// Starts the threads, lets requests in, and then starts the background tasks.

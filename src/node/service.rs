@@ -8,6 +8,7 @@ use raft::eraftpb::Message;
 use super::{
     data_dir::DataDir,
     handle::{Handle, Phase},
+    lineage::Lineage,
     start::founder::Founder,
 };
 use crate::{
@@ -18,7 +19,7 @@ use crate::{
         BindIncarnation, ForwardRequest, ForwardResponse, FoundingHello, FoundingRecord,
         JoinRequest, JoinResponse, Members, command::Op, join_response::Refusal, outcome,
     },
-    transport::{Dismissal, Joined, OnDismissed, PeerService},
+    transport::{Directory, Dismissal, Joined, OnDismissed, PeerService},
 };
 
 /// Implementation of the peer service.
@@ -27,6 +28,7 @@ pub(super) struct Service {
     pub data_dir: DataDir,
     /// Answers peers while this member belongs to no cluster yet.
     pub founder: Arc<Founder>,
+    pub lineage: Option<Arc<Lineage>>,
     pub metrics: Metrics,
     pub on_dismissed: OnDismissed,
 }
@@ -46,9 +48,17 @@ impl PeerService for Service {
         if let Some(joined) = self.joined() {
             hello.cluster_id = joined.directory.identity().cluster_id;
             hello.applied_index = self.handle.status().applied_index;
-            hello.members = Some((*joined.directory.applied()).clone());
+            hello.members = Some(self.complete(&joined.directory.applied()));
         }
         hello
+    }
+
+    fn admits_lineage(&self, theirs: &str, is_member: bool, directory: &Directory) -> bool {
+        let Some(lineage) = &self.lineage else { return true };
+        lineage.admit(theirs, is_member, directory).unwrap_or_else(|fatal| {
+            self.handle.fail(fatal);
+            false
+        })
     }
 
     fn founders(&self) -> FoundingRecord {
@@ -115,6 +125,11 @@ impl PeerService for Service {
 }
 
 impl Service {
+    /// Returns the members with every incarnation that this member knows.
+    fn complete(&self, members: &Members) -> Members {
+        self.lineage.as_ref().map_or_else(|| members.clone(), |lineage| lineage.complete(members))
+    }
+
     /// Binds the incarnation of a new member to its id with a committed command.
     async fn bind(&self, request: JoinRequest) -> Result<Members, Refusal> {
         let JoinRequest { member_id: id, incarnation } = request;
@@ -122,7 +137,7 @@ impl Service {
         if members.removed_ids.contains(&id) {
             return Err(Refusal::Removed);
         }
-        let bound = machine::member(&members, id).map(|member| member.incarnation);
+        let bound = machine::member(&self.complete(&members), id).map(|member| member.incarnation);
         match bound {
             Some(present) if present == incarnation && incarnation != 0 => {
                 return Ok((*members).clone());

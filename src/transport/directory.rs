@@ -67,6 +67,8 @@ struct DirectoryState {
     // one comparison.
     word: Mutex<(DurableState, Arc<PeerStates>)>,
     traffic: Traffic,
+    // Needs a lock, because each stream has a task. Held for one copy.
+    lineage: Mutex<Option<String>>,
 }
 
 #[derive(Debug)]
@@ -92,6 +94,7 @@ impl Directory {
                 own_url,
                 word,
                 traffic,
+                lineage: Mutex::default(),
             }),
         }
     }
@@ -99,6 +102,15 @@ impl Directory {
     /// Returns the counters of the traffic with a member.
     pub fn traffic(&self, peer: u64) -> Arc<PeerTraffic> {
         self.shared.traffic.of(peer)
+    }
+
+    /// Sets the incarnations that this member reports when it opens a stream.
+    pub fn set_lineage(&self, lineage: String) {
+        *self.shared.lineage.lock() = Some(lineage);
+    }
+
+    pub(super) fn lineage(&self) -> Option<String> {
+        self.shared.lineage.lock().clone()
     }
 
     /// Returns the identity of this member.

@@ -23,6 +23,8 @@ const INCARNATION: &str = "x-metastore-incarnation";
 const TO: &str = "x-metastore-to";
 /// Peer URL of the sender, as far as the sender knows it. Optional.
 const URL: &str = "x-metastore-url";
+/// Incarnations that the sender of a stream has heard of. Only with etcd's command line.
+pub(super) const LINEAGE: &str = "x-metastore-lineage";
 
 /// Durable state of the sender: term, vote, and index and term of the last entry. On a refusal
 /// because of an older copy, the newer state that the receiver is known to have had. Members of

@@ -66,6 +66,12 @@ pub trait PeerService: Send + Sync + 'static {
         FoundingRecord::default()
     }
 
+    /// Returns whether the incarnations that a sender has heard of fit those known here. Stores them
+    /// if the sender is a member.
+    fn admits_lineage(&self, _theirs: &str, _is_member: bool, _directory: &Directory) -> bool {
+        true
+    }
+
     /// Returns this member's report about itself, as JSON. May block.
     fn report(&self) -> Option<String> {
         None

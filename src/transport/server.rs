@@ -343,7 +343,14 @@ impl Server {
             let why = format!("member {from} cannot be its own peer");
             return forbidden(why);
         }
-        match directory.check(from, caller.incarnation) {
+        let verdict = directory.check(from, caller.incarnation);
+        // First, because no verdict applies to a member of another founding.
+        if let Some(theirs) = headers.get(headers::LINEAGE).and_then(|value| value.to_str().ok())
+            && !self.service.admits_lineage(theirs, verdict == Verdict::Known, directory)
+        {
+            return forbidden("the cluster was founded twice: keep the data of both".to_owned());
+        }
+        match verdict {
             Verdict::Known => {}
             Verdict::Unknown => {
                 self.refresh(directory);

@@ -154,7 +154,10 @@ impl Lane {
         });
         let context = &self.context;
         let identity = context.directory.identity();
-        let request = context.client.stream(url, self.kind.path(), identity, self.peer);
+        let mut request = context.client.stream(url, self.kind.path(), identity, self.peer);
+        if let Some(lineage) = context.directory.lineage() {
+            request = request.header(headers::LINEAGE, lineage);
+        }
         let own_url = context.directory.own_url();
         let request = headers::with_durable_state(request, &context.directory.durable_state());
         let request = headers::with_url(request, own_url).body(Body::wrap_stream(batches));

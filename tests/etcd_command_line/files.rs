@@ -62,7 +62,14 @@ async fn directories_that_etcdutl_restored_start_only_from_the_same_snapshot() {
     for (member, file) in ["new", "new", "old"].into_iter().enumerate() {
         restore(member, file, &format!("m{member}.etcd"));
     }
-    let _two = (site.start(0, &[]), site.serve(1, &[]).await);
+    let _first = site.start(0, &[]);
+    site.logged(0, "the cluster is forming").await;
+    let empty = [1, 2].map(|at| site.start(at, &[&list, &format!("--data-dir=none-{at}")]));
+    for member in [1, 2] {
+        site.logged(member, "it has restored data").await;
+    }
+    drop(empty);
+    let _second = site.serve(1, &[]).await;
     site.refuses(2, &[], "the cluster started from other data").await;
     site.refuses(2, &["--data-dir=empty", &list], "the cluster started from other data").await;
     let joined =

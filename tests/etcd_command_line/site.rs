@@ -73,7 +73,7 @@ impl Site {
         eventually(text, async || self.log(member).contains(text).then_some(())).await;
     }
 
-    fn log(&self, member: usize) -> String {
+    pub fn log(&self, member: usize) -> String {
         fs::read_to_string(self.place.path(&format!("log-{member}"))).expect("read the log")
     }
 

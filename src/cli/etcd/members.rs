@@ -12,7 +12,7 @@ use crate::{
         url_like,
     },
     error::Fatal,
-    node::{main_address, stored_member_id},
+    node::{check_no_restore, main_address, stored_member_id},
     proto::Members,
     snapshot::EtcdDir,
 };
@@ -63,6 +63,7 @@ fn settings(given: &Given, dir: &Path) -> Result<EtcdMember, Fatal> {
 
 /// Reads the flags that only a first start needs. Returns the founders of a new cluster.
 fn first_start(given: &Given, config: &mut Config) -> Result<Option<Members>, Fatal> {
+    check_no_restore(&config.data_dir)?;
     given.refuse_discovery()?;
     let own_urls = advertised(given, PEER_URLS, "listen-peer-urls");
     let initial = Initial::parse(

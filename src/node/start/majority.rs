@@ -31,6 +31,8 @@ enum Report {
     Runs,
     /// The founder waits with the same origin.
     Agrees,
+    /// The founder waits with restored data, and this member has none.
+    HasData,
     /// The founder does not count, for this reason.
     Absent(String),
 }
@@ -64,20 +66,24 @@ impl Parts {
                 answers.push(async move { (*id, url, self.ask_founder(founders, *id, url).await) });
             }
             let (mut agreed, mut absent) = (BTreeSet::from([self.config.id]), BTreeSet::new());
-            let mut is_running = false;
+            let (mut is_running, mut restored) = (false, None);
             // Every answer counts, because any of them may show that this member lost its data.
             while let Some((id, url, report)) = answers.next().await {
                 match report? {
                     Report::Runs => is_running = true,
                     Report::Agrees => agreed.extend([id]),
+                    Report::HasData => restored = Some(url),
                     Report::Absent(why) => absent.extend([format!("{url} ({why})")]),
                 }
             }
             let count = voters.iter().filter(|id| agreed.contains(id)).count();
-            if is_running || count > voters.len() / 2 {
+            if is_running || (restored.is_none() && count > voters.len() / 2) {
                 return Ok(());
             }
-            let absent = Vec::from_iter(absent).join(", ");
+            let absent = match restored {
+                Some(url) => format!("{url} (it has restored data: restore this member too)"),
+                None => Vec::from_iter(absent).join(", "),
+            };
             self.warn_waiting(&format!("the cluster is forming: waiting for {absent}"));
             sleep(PAUSE).await;
         }
@@ -96,6 +102,10 @@ impl Parts {
         let Some(theirs) = hello.members.filter(|members| members.cluster_id != 0) else {
             return absent("it is starting");
         };
+        // Whatever its cluster id: the restore may have been given another token.
+        if hello.cluster_id == 0 && has_data(&theirs) && !has_data(founders) {
+            return Ok(Report::HasData);
+        }
         if theirs.cluster_id != founders.cluster_id {
             return absent("cluster ID mismatch: compare --initial-cluster and its token");
         }
@@ -121,6 +131,12 @@ impl Parts {
         }
         Ok(Report::Runs)
     }
+}
+
+/// Returns whether these founders start from restored or imported data.
+fn has_data(founders: &Members) -> bool {
+    let listed = Members { origin: Default::default(), ..founders.clone() };
+    machine::with_origin(listed, &[]).origin != founders.origin
 }
 
 /// Returns the error of a member whose id has had other data.

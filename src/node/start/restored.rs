@@ -63,12 +63,32 @@ pub fn create_complete<T, E: From<Fatal>>(
         let what = format!("the data directory {} exists already", root.display());
         return Err(Fatal::new(what, "name another --data-dir, or move it away").into());
     }
-    let mut name = root.as_os_str().to_owned();
-    name.push(".restoring");
-    let making = PartialDir::begin(PathBuf::from(name))?;
+    let making = PartialDir::begin(partial_dir(root))?;
     let made = make(&making.dir)?;
     making.finish(root)?;
     Ok(made)
+}
+
+fn partial_dir(root: &Path) -> PathBuf {
+    let mut name = root.components().as_path().as_os_str().to_owned();
+    name.push(".restoring");
+    PathBuf::from(name)
+}
+
+/// Checks that a directory without a member is not the target of an unfinished import or restore.
+///
+/// # Errors
+/// When it is. A start would found an empty cluster in place of the expected data.
+pub fn check_no_restore(dir: &Path) -> Result<(), Fatal> {
+    let inside = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+    let inside = inside.filter(|path| path.extension().is_some_and(|end| end == "restoring"));
+    match inside.chain([partial_dir(dir)]).find(|path| path.exists()) {
+        None => Ok(()),
+        Some(path) => Err(Fatal::new(
+            format!("{} exists: an import or restore is under way or was killed", path.display()),
+            "wait for it, or delete that directory and repeat it",
+        )),
+    }
 }
 
 /// Makes `dir` the data directory of the member `id` among these founders, for etcd's command line.

@@ -18,7 +18,7 @@ use crate::{
     machine::StateMachine,
     node::Parts,
     proto::Identity,
-    raftlog::{DurableState, Recovered},
+    raftlog::{DurableState, FOUNDING_POSITION, Recovered},
     storage::rocks::RocksEngine,
     transport::{CallError, Dismissal, OnDismissed},
 };
@@ -27,11 +27,30 @@ use crate::{
 const TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Parts {
+    /// Fails if the peers belong to another founding, or know of newer data of this member.
+    pub(in crate::node) async fn check_with_peers(
+        &self,
+        identity: Identity,
+        recovered: &Recovered,
+        stored: &StateMachine<RocksEngine>,
+    ) -> Result<(), Fatal> {
+        let members = stored.members();
+        if let Some(lineage) = &self.lineage {
+            lineage.load(&identity, &members)?;
+        }
+        let (founding, rollback) = tokio::join!(
+            self.check_founding(&members, true),
+            self.check_rollback(identity, recovered, stored)
+        );
+        // A founder with an empty log is judged while it waits for a majority.
+        if recovered.last == FOUNDING_POSITION { rollback } else { founding.and(rollback) }
+    }
+
     /// Asks every peer whether this member once had newer data.
     ///
     /// # Errors
     /// When a peer says so.
-    pub(in crate::node) async fn check_rollback(
+    async fn check_rollback(
         &self,
         identity: Identity,
         recovered: &Recovered,

@@ -1,0 +1,61 @@
+//! Small files in the data directory with facts that hold for this member alone, and so have no
+//! place in the replicated state.
+
+use std::{
+    fs,
+    io::{self, Write as _},
+    path::{Path, PathBuf},
+};
+
+use tempfile::NamedTempFile;
+
+use crate::{error::Fatal, storage::rocks::sync_directory};
+
+/// Name of a file that is written atomically and durably.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Marker(&'static str);
+
+impl Marker {
+    /// The member's id in hexadecimal, because neither the flags nor the path contain it.
+    pub const MEMBER_ID: Self = Self("member-id");
+    /// Incarnations of the members; see `lineage`.
+    pub const LINEAGE: Self = Self("lineage");
+    /// Exists once the member knows of its removal, which its own log may lack.
+    pub const REMOVED: Self = Self("removed");
+    /// Exists while `--force-new-cluster` changes the log.
+    pub const FORCING: Self = Self("forcing");
+    /// Exists once a sole founder knows that its cluster existed before.
+    pub const FOUNDED_TWICE: Self = Self("founded-twice");
+
+    pub fn path(self, dir: &Path) -> PathBuf {
+        dir.join(self.0)
+    }
+
+    /// Returns the text, or `None` if the file does not exist.
+    pub fn read(self, dir: &Path) -> Result<Option<String>, Fatal> {
+        match fs::read_to_string(self.path(dir)) {
+            Ok(text) => Ok(Some(text)),
+            Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(cause) => Err(self.failure("read", dir, cause)),
+        }
+    }
+
+    pub fn write(self, dir: &Path, line: &str) -> Result<(), Fatal> {
+        let written = NamedTempFile::new_in(dir).and_then(|mut file| {
+            writeln!(file, "{line}")?;
+            file.as_file().sync_all()?;
+            Ok(file.persist(self.path(dir))?)
+        });
+        written.map_err(|cause| self.failure("write", dir, cause))?;
+        sync_directory(dir)
+    }
+
+    pub fn delete(self, dir: &Path) -> Result<(), Fatal> {
+        fs::remove_file(self.path(dir)).map_err(|cause| self.failure("delete", dir, cause))?;
+        sync_directory(dir)
+    }
+
+    fn failure(self, action: &str, dir: &Path, cause: io::Error) -> Fatal {
+        Fatal::storage(format!("{action} {}", self.path(dir).display()), cause)
+    }
+}
