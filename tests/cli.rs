@@ -397,7 +397,7 @@ fn subcommands_ignore_the_environment_variables_of_node_options() {
 fn manual() -> Vec<(String, String)> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let docs = fs::read_dir(root.join("docs")).expect("the pages");
-    let pages = docs.map(|page| page.expect("a page").path());
+    let pages = docs.map(|page| page.expect("a page").path()).filter(|path| path.is_file());
     let top = ["README.md", "CONTRIBUTING.md"].map(|name| root.join(name));
     let read = |path: PathBuf| {
         let text = fs::read_to_string(&path).expect("a readable page");

@@ -46,7 +46,7 @@ pub async fn status(client: &mut Client, out: &mut Output) -> Result<()> {
     let mut reader = client.fork();
     let majority = serves(&mut reader);
     let rows = async {
-        match reported(client).await {
+        match reported(client, &members).await {
             Some(rows) => Ok(rows),
             None => collected(client, &members).await,
         }
@@ -79,14 +79,15 @@ pub async fn status(client: &mut Client, out: &mut Output) -> Result<()> {
 }
 
 /// Returns the rows from `GET /-/cluster`, which etcd lacks.
-async fn reported(client: &mut Client) -> Option<Vec<Value>> {
+async fn reported(client: &mut Client, members: &[Member]) -> Option<Vec<Value>> {
     let body = client.page("/-/cluster").await?.into_body().collect();
     let body = timeout(client.timeout, body).await.ok()?.ok()?.to_bytes();
     let cluster: Value = serde_json::from_slice(&body).ok()?;
     let row = |member: &Value| {
         let id = member["id"].as_u64().or_else(|| member["id"].as_str()?.parse().ok())?;
+        let name = members.iter().find(|known| known.id == id).map(|known| &known.name);
         Some(json!({
-            "id": id_text(id), "name": member["name"], "url": member["client_url"],
+            "id": id_text(id), "name": name, "url": member["client_url"],
             "role": member[if member["state"] == "up" { "role" } else { "state" }],
             "behind": member["lag"], "db_size_bytes": member["db_size_bytes"],
             "version": member["version"], "uptime_s": member["uptime_s"],

@@ -59,5 +59,6 @@ async fn an_alarm_fails_the_status_until_it_is_disarmed() {
     sh.fails("$M put k v", 1, "alarm disarm");
     assert_eq!(sh.ok("$M alarm disarm && $M alarm list"), "1 nospace\n");
     assert_eq!(sh.ok("$M auth status"), "disabled\n");
+    assert_eq!(sh.json("$M status")["name"], "metastore-1");
     assert!(sh.json("$M status")["uptime_s"].is_u64());
 }
