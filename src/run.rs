@@ -137,7 +137,7 @@ impl Serving {
             quota_backend_bytes: config.quota_backend_bytes,
             max_txn_ops: config.web.max_txn_ops,
             has_metrics_port: config.addresses.metrics.is_some(),
-            pages_first: config.web.pages_first,
+            is_etcd: config.web.is_etcd,
             slow_request: config.web.slow_request,
             ..api::Limits::new(config.max_request_bytes)
         };

@@ -106,8 +106,8 @@ pub struct Limits {
     pub authentication: Authentication,
     /// Whether probes and metrics need a user, because monitoring has its own port.
     pub has_metrics_port: bool,
-    /// Whether etcd's pages take precedence over keys of the same name.
-    pub pages_first: bool,
+    /// Whether the member was started as etcd. Its pages then win over keys, and some answers differ.
+    pub is_etcd: bool,
     /// Duration beyond which a request is logged; zero = never.
     pub slow_request: Duration,
 }
@@ -127,7 +127,7 @@ impl Limits {
             access: Access::default(),
             authentication: Authentication::default(),
             has_metrics_port: false,
-            pages_first: false,
+            is_etcd: false,
             slow_request: Duration::ZERO,
         }
     }

@@ -45,7 +45,7 @@ impl WebArgs {
         Ok(Web {
             origins,
             max_txn_ops: self.max_txn_ops,
-            pages_first: false,
+            is_etcd: false,
             slow_request: self.slow_request,
         })
     }

@@ -13,8 +13,8 @@ pub struct Web {
     pub origins: Vec<String>,
     /// Maximum number of operations in a transaction.
     pub max_txn_ops: usize,
-    /// Whether etcd's pages, such as `/health`, take precedence over keys of the same name.
-    pub pages_first: bool,
+    /// Whether the member was started as etcd. Its pages then win over keys, and some answers differ.
+    pub is_etcd: bool,
     /// Duration beyond which a request is logged; zero = never.
     pub slow_request: Duration,
 }

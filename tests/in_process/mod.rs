@@ -70,7 +70,7 @@ pub fn config(id: u64, cluster: &[ClusterEntry], dir: &TempDir) -> Config {
         web: Web {
             origins: Vec::new(),
             max_txn_ops: 128,
-            pages_first: false,
+            is_etcd: false,
             slow_request: Duration::ZERO,
         },
         users: Users {

@@ -101,7 +101,7 @@ impl Etcd {
 
     /// Returns whether the member was started with etcd's command line.
     fn is_started_as_etcd(&self) -> bool {
-        self.shared.limits.pages_first
+        self.shared.limits.is_etcd
     }
 
     /// Returns the same services, acting for another user.
@@ -286,7 +286,7 @@ impl Calls {
         let etcd = Etcd {
             requester: Requester::default(),
             shared: Arc::new(GrpcState {
-                replay: limits.pages_first.then(|| Replay::follow(handle.clone())),
+                replay: limits.is_etcd.then(|| Replay::follow(handle.clone())),
                 handle,
                 limits,
                 metrics,

@@ -92,7 +92,7 @@ pub(super) struct HttpState {
     /// Whether probes and metrics need a user.
     has_metrics_port: bool,
     /// Whether etcd's pages take precedence over keys of the same name.
-    pages_first: bool,
+    is_etcd: bool,
 }
 
 impl Api {
@@ -108,7 +108,7 @@ impl Api {
             identities: Identities::new(handle.clone(), limits.authentication),
             denials,
             has_metrics_port: limits.has_metrics_port,
-            pages_first: limits.pages_first,
+            is_etcd: limits.is_etcd,
             handle,
             max_request_bytes: limits.max_request_bytes,
             max_txn_ops: limits.max_txn_ops,
@@ -251,7 +251,7 @@ pub(super) fn answer(api: &Api, request: Request) -> impl Future<Output = Routed
     let (head, body) = request.into_parts();
     async move {
         let (route, answer) = match Target::parse(head.uri.path()) {
-            _ if api.pages_first && pages::is_reserved(head.uri.path()) => {
+            _ if api.is_etcd && pages::is_reserved(head.uri.path()) => {
                 ("none", Box::pin(pages::answer_reserved(api, &head)).await)
             }
             Ok(Target::Root) if ui::is_visit(&head) => (Operation::Ui.route(), Ok(ui::redirect())),
@@ -320,7 +320,7 @@ pub(super) async fn monitor(api: &Api, request: Request) -> Routed {
     let (head, _) = request.into_parts();
     let is_read = matches!(head.method, Method::GET | Method::HEAD);
     let (route, answer) = match Target::parse(head.uri.path()) {
-        _ if api.pages_first && pages::is_reserved(head.uri.path()) => {
+        _ if api.is_etcd && pages::is_reserved(head.uri.path()) => {
             ("none", pages::monitor_reserved(api, &head).await)
         }
         Ok(Target::Operation(operation)) if is_read && operation.is_for_monitoring() => {

@@ -136,7 +136,7 @@ pub(super) async fn answer(api: &Api, key: &Bytes, head: &Parts) -> Option<Respo
     if !is_page(key) || Query::parse(head.uri.query()).is_for_a_key() {
         return None;
     }
-    if api.pages_first || is_key(api, key).await {
+    if api.is_etcd || is_key(api, key).await {
         return None;
     }
     answer_always(api, key, head).await
@@ -313,7 +313,7 @@ async fn check_health(api: &Api, query: &Query) -> Result<(), String> {
 /// Checks that a linearizable read succeeds. Started as etcd, a learner passes too, and errors have
 /// etcd's texts.
 async fn read_linearizably(api: &Api) -> Result<(), String> {
-    if !api.pages_first || api.handle.leadership().cluster_id == 0 {
+    if !api.is_etcd || api.handle.leadership().cluster_id == 0 {
         return api.handle.is_ready().await;
     }
     let read = api.handle.read().await.map(drop);

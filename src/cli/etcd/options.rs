@@ -110,7 +110,7 @@ pub(super) fn config(given: &mut Given) -> Result<Config, Fatal> {
     if let Some(url) = parse_names(given.value("advertise-client-urls")).into_iter().next() {
         config.advertise_client_url = crate::config::normalize_url(&url).unwrap_or(url);
     }
-    config.web.pages_first = true;
+    config.web.is_etcd = true;
     Ok(config)
 }
 

@@ -267,7 +267,7 @@ impl Parts {
             watched.pause().await;
         }
         // In etcd only a write raises the alarm, so scripts expect an empty list after disarming it.
-        if self.config.web.pages_first && watched.is_just_disarmed() {
+        if self.config.web.is_etcd && watched.is_just_disarmed() {
             return size;
         }
         if self.raise_no_space(size.bytes).await {
