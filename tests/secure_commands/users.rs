@@ -100,6 +100,8 @@ async fn login_comes_from_variables_or_from_the_terminal() {
     // `script` gives the command a terminal.
     let mut command = Command::new("script");
     command.args(["-qec", r#""$PROGRAM" bench put --total 5 --endpoints "$URL""#, "/dev/null"]);
+    // A warning about a variable of the tests would come before the prompt.
+    command.env_clear();
     command.env("PROGRAM", env!("CARGO_BIN_EXE_metastore")).env("URL", &etcd.url);
     command.env("METASTORE_CACERT", certs.path().join("ca.crt")).env("METASTORE_USER", "root");
     let Ok(mut child) = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn() else {
