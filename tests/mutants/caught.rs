@@ -155,7 +155,9 @@ impl Check {
             Mutant::CorruptWithoutMajority => Self::Comparison,
             Mutant::ServeDespiteCorruption => Self::MarkedCorrupt,
             Mutant::AnswerBeforeApplied => Self::OwnWrites,
-            Mutant::WatchUnchecked | Mutant::TokenSurvivesPassword => Self::Users,
+            Mutant::CheckOneBranch | Mutant::WatchUnchecked | Mutant::TokenSurvivesPassword => {
+                Self::Users
+            }
             Mutant::AdmitAnonymousPeer => Self::PeerCertificate,
             Mutant::AcceptWrongIncarnation => Self::Directory,
             _ => Self::Simulator,
