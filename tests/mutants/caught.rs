@@ -50,9 +50,8 @@ use nix::{
     unistd::Pid,
 };
 
-/// Number of simulated clusters, one of which must show a bug. The number is more than twice what
-/// any bug needs, and the same on every machine.
-const SEEDS: u64 = 240;
+/// Number of simulated clusters, one of which must show a bug: as many as `make test` runs.
+const SEEDS: u64 = 500;
 
 /// Time after which a process is killed. Much longer than any process needs.
 const PATIENCE: Duration = Duration::from_secs(900);
