@@ -148,23 +148,34 @@ def watch_from_start(member, watched):
     assert any(b"events" in line for line in member.request("POST", "/v3/watch", json.dumps(create)))
 
 
+def reads_during_deletion(member):
+    """Deletes all keys. Returns the sorted latencies of one client's reads meanwhile, in ms."""
+    with ThreadPoolExecutor() as threads:
+        deletion, waits = threads.submit(member.call, "kv/deleterange", **ALL), []
+        while not (waits and deletion.done()):
+            waits.append(1000 * increase(time.monotonic, lambda: member.call("kv/range", key=key(0))))
+        deletion.result()
+    return sorted(waits)
+
+
 def many_keys(scale):
-    keys = 30_000 * scale
-    with cluster() as member, ThreadPoolExecutor() as threads:
+    keys = 250_000 * scale
+    with cluster() as member:
         member.fill(keys, 8, at_once=25)
         member.empty_caches()
         yield "watch of one key from the start, MiB read", increase(
             member.read_mib, lambda: watch_from_start(member, key(keys - 1)))
         yield "all pages, processor µs for each key", 1000 / keys * increase(
             member.processor_ms, lambda: read_pages(member))
-        before, waits = member.peak_mib(), [0]
-        deletion = threads.submit(member.call, "kv/deleterange", **ALL)
-        while not deletion.done():
-            waits.append(increase(
-                time.monotonic, lambda: member.call("kv/range", key=key(0), serializable=True)))
-        deletion.result()
+        before = member.peak_mib()
+        yield "deletion, slowest linearizable read in ms", max(reads_during_deletion(member))
         yield "deletion, MiB of memory", member.peak_mib() - before
-        yield "deletion, slowest serializable read in ms", 1000 * max(waits)
+    with cluster(3) as member:
+        member.fill(keys, 8)
+        waits = reads_during_deletion(member)
+        yield "deletion on three members, linearizable reads answered", len(waits)
+        yield "deletion on three members, their p99 in ms", waits[len(waits) * 99 // 100]
+        yield "deletion on three members, the slowest in ms", waits[-1]
     with cluster(3, "--heartbeat-interval=30ms", "--election-timeout=300ms") as member:
         member.fill(keys, 8)
         yield "deletion, changes of the leader", increase(

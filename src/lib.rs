@@ -63,10 +63,11 @@
 //!
 //! # The path of a GET
 //!
-//! [`Handle::read`](node::Handle::read) asks the replica for a linearizable read. The leader
+//! [`Handle::read_keys`](node::Handle::read_keys) asks for a linearizable read. The leader
 //! confirms with a majority that it still leads, and returns its commit index (raft's ReadIndex).
 //! One round serves all reads that were waiting. Once this member has applied that index, it serves
-//! the read from its own database. `?consistency=stale` skips the ReadIndex.
+//! the read from its own database. `?consistency=stale` skips the ReadIndex. Behind a long entry,
+//! a [`Poll`](replica::Poll) of all members lets reads go on until the first has finished it.
 //!
 //! # The path of a watch event
 //!

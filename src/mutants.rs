@@ -115,6 +115,10 @@ mutants! {
     ReadBeforeApplied,
     /// A read joins a ReadIndex round that began before the read.
     ReadJoinsOldRound,
+    /// A poll passes although another member has applied more.
+    PollDespiteLag,
+    /// A poll believes a member that may have applied more before its crash.
+    PollWithoutFence,
 
     // Answers.
     /// A command gets the outcome of another command that was applied at its index.

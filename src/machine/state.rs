@@ -134,20 +134,31 @@ impl<E: Engine> StateMachine<E> {
     /// When the entries do not follow the applied position, when one of them cannot be decoded, or
     /// when the disk refuses a read or the write.
     pub fn apply(&mut self, entries: &[Entry]) -> Result<AppliedBatch, Fatal> {
-        self.apply_for(true, entries)
+        self.apply_decoded(true, entries.iter().map(Decoded::new).collect())
     }
 
     /// Like [`StateMachine::apply`]. If `previous` is false, the returned changes may lack the
-    /// previous states of their keys, which then need not be read.
+    /// previous states of their keys, which then need not be read. The batch also ends before an
+    /// entry that may delete many keys, so that the answers to earlier entries do not wait for it.
     ///
     /// # Errors
     /// As [`StateMachine::apply`].
     pub fn apply_for(&mut self, previous: bool, entries: &[Entry]) -> Result<AppliedBatch, Fatal> {
-        let decoded: Vec<Decoded<'_>> = entries.iter().map(Decoded::new).collect();
+        let mut decoded = entries.iter().map(Decoded::new);
+        let first = decoded.next();
+        let short = decoded.take_while(|entry| !entry.may_delete_many());
+        self.apply_decoded(previous, first.into_iter().chain(short).collect())
+    }
+
+    fn apply_decoded(
+        &mut self,
+        previous: bool,
+        decoded: Vec<Decoded<'_>>,
+    ) -> Result<AppliedBatch, Fatal> {
         let ahead = self.look_up(previous, &decoded)?;
         let mut step = Step::new(self, &ahead);
         let mut bytes = 0;
-        let mut applied_entries = Vec::with_capacity(entries.len());
+        let mut applied_entries = Vec::with_capacity(decoded.len());
         for decoded in decoded {
             bytes += decoded.entry.get_data().len() + decoded.entry.get_context().len();
             applied_entries.push(step.entry(decoded)?);
@@ -161,7 +172,7 @@ impl<E: Engine> StateMachine<E> {
         ahead.remember_unwritten(&written.batch);
         let is_cut = !written.deferred.is_empty();
         let (members, alarms) = (members.map(Arc::new), alarms.map(Arc::new));
-        if !entries.is_empty() {
+        if !applied_entries.is_empty() {
             let mut batch = written.batch;
             let LogPosition { index, term } = position;
             let applied = AppliedState { index, term, ..written.applied };

@@ -114,6 +114,14 @@ impl<E: Engine> View<E> {
         Ok(decode::position(&decode::applied(self.engine())?))
     }
 
+    /// Returns position, revision and last compaction, all of one moment.
+    ///
+    /// # Errors
+    /// As [`View::get`].
+    pub fn applied_state(&self) -> Result<AppliedState, Fatal> {
+        decode::applied(self.engine())
+    }
+
     /// Returns the revision of the store; 1 before the first write.
     ///
     /// # Errors

@@ -24,7 +24,7 @@ use crate::{
     error::{Fatal, Rejected},
     machine::{self, View, command},
     metrics::{LeaderWait, NodeStatus, PeerStatus},
-    proto::{Caller, Command, Identity, Members, Outcome, command::Op, forward_request},
+    proto::{Caller, Command, Identity, Members, Outcome, RequestId, command::Op, forward_request},
     replica::{self, Answer, Event, Role},
     storage::{
         Engine as _,
@@ -171,7 +171,16 @@ impl Handle {
     /// # Errors
     /// When no quorum confirmed the read in time, or this member must not serve.
     pub async fn read(&self) -> Result<View<RocksEngine>, Rejected> {
-        self.read_until(self.deadline()).await
+        self.read_until(self.deadline(), Event::Read).await
+    }
+
+    /// Like [`read`](Self::read), for a view from which only keys are read. It need not wait for a
+    /// long entry that no member has finished.
+    ///
+    /// # Errors
+    /// As [`read`](Self::read).
+    pub async fn read_keys(&self) -> Result<View<RocksEngine>, Rejected> {
+        self.read_until(self.deadline(), Event::ReadKeys).await
     }
 
     /// Returns this member's own view for a serializable read. It may be stale.
@@ -188,7 +197,7 @@ impl Handle {
     /// # Errors
     /// When no quorum confirmed it in time.
     pub async fn catch_up(&self) -> Result<(), Rejected> {
-        self.caught_up(self.deadline()).await.map(drop)
+        self.caught_up(self.deadline(), Event::Read).await.map(drop)
     }
 
     /// Returns the minimum TTL of a lease in seconds: one and a half election timeouts, rounded up.
@@ -208,11 +217,13 @@ impl Handle {
             Phase::Running(running) if !running.votes(self.shared.id) => {
                 Err("this member is a learner: it is ready when it has become a voter".to_owned())
             }
-            Phase::Running(_) => match self.read_until(Instant::now() + time_limit).await {
-                Ok(_) => Ok(()),
-                Err(Rejected::NotApplied(why)) => Err(why),
-                Err(rejected) => Err(rejected.to_string()),
-            },
+            Phase::Running(_) => {
+                match self.read_until(Instant::now() + time_limit, Event::Read).await {
+                    Ok(_) => Ok(()),
+                    Err(Rejected::NotApplied(why)) => Err(why),
+                    Err(rejected) => Err(rejected.to_string()),
+                }
+            }
             phase => match not_running(&phase) {
                 Rejected::NotApplied(why) => Err(why),
                 rejected => Err(rejected.to_string()),
@@ -310,7 +321,7 @@ impl Handle {
         Ok(())
     }
 
-    fn joined(&self) -> Result<Arc<Running>, Rejected> {
+    pub(super) fn joined(&self) -> Result<Arc<Running>, Rejected> {
         match &*self.shared.phase.borrow() {
             Phase::Running(running) => Ok(Arc::clone(running)),
             phase => Err(not_running(phase)),
@@ -324,7 +335,7 @@ impl Handle {
     }
 
     /// Returns the value, or stops the node with the error.
-    fn report<T>(&self, result: Result<T, Fatal>) -> Option<T> {
+    pub(super) fn report<T>(&self, result: Result<T, Fatal>) -> Option<T> {
         result.map_err(|fatal| self.fail(fatal)).ok()
     }
 
@@ -332,18 +343,26 @@ impl Handle {
         Instant::now() + self.shared.request_timeout
     }
 
-    async fn read_until(&self, deadline: Instant) -> Result<View<RocksEngine>, Rejected> {
+    async fn read_until(
+        &self,
+        deadline: Instant,
+        read: fn(RequestId) -> Event,
+    ) -> Result<View<RocksEngine>, Rejected> {
         self.check_sound()?;
-        let running = self.caught_up(deadline).await?;
+        let running = self.caught_up(deadline, read).await?;
         // Check again: this member may have learned of the alarm only while it caught up.
         running.corruption_mark.check()?;
         Ok(running.view.read().view.clone())
     }
 
-    pub(super) async fn caught_up(&self, deadline: Instant) -> Result<Arc<Running>, Rejected> {
+    pub(super) async fn caught_up(
+        &self,
+        deadline: Instant,
+        read: fn(RequestId) -> Event,
+    ) -> Result<Arc<Running>, Rejected> {
         let _wait = LeaderWait::begin();
         let running = self.running(deadline).await?;
-        match running.waiters.ask(&running.inbox, deadline, Event::Read).await {
+        match running.waiters.ask(&running.inbox, deadline, read).await {
             Answer::Readable => Ok(running),
             answer => Err(unexpected(&answer)),
         }

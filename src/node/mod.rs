@@ -44,6 +44,7 @@ mod lineage;
 mod log_thread;
 mod markers;
 mod overview;
+mod poller;
 mod raft_task;
 mod role;
 mod running;

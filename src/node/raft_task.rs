@@ -23,6 +23,7 @@ use super::{
     apply_thread::{ApplyTask, Newest, Offer},
     handle::Handle,
     lease::feed::LeaseFeed,
+    poller::Poller,
     waiters::Waiters,
 };
 use crate::{
@@ -74,6 +75,7 @@ impl RaftTask {
         let mut next_tick = Instant::now() + self.tick;
         let mut alarm = pin!(sleep_until(next_tick));
         let mut announce_at: Option<Instant> = None;
+        let mut poller = Poller::new(self.snapshots.handle.clone());
         let mut effects = Vec::new();
         // The directory has had this value since before the task was started.
         let mut told = self.replica.durable_state();
@@ -84,6 +86,7 @@ impl RaftTask {
             let event = tokio::select! {
                 biased;
                 () = stopped.as_mut() => return Ok(()),
+                poll = poller.passed(), if poller.is_busy() => poll.map(Event::PollPassed),
                 Some(event) = self.mailbox.recv() => Some(event),
                 () = alarm.as_mut() => None,
             };
@@ -110,7 +113,8 @@ impl RaftTask {
             let is_to_announce = self.replica.is_to_announce();
             announce_at = is_to_announce
                 .then(|| announce_at.filter(|at| *at > now).unwrap_or(now + ANNOUNCE_AFTER));
-            let next = announce_at.map_or(next_tick, |at| next_tick.min(at));
+            let poll_at = poller.advance(&self.replica, now);
+            let next = announce_at.into_iter().chain(poll_at).fold(next_tick, Instant::min);
             let (own, others) = self.replica.durable_state();
             if own != told.0 || !Arc::ptr_eq(&others, &told.1) {
                 told = (own, others);

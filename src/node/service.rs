@@ -17,7 +17,7 @@ use crate::{
     metrics::Metrics,
     proto::{
         BindIncarnation, ForwardRequest, ForwardResponse, FoundingHello, FoundingRecord,
-        JoinRequest, JoinResponse, Members, command::Op, join_response::Refusal, outcome,
+        JoinRequest, JoinResponse, Members, Progress, command::Op, join_response::Refusal, outcome,
     },
     transport::{Directory, Dismissal, Joined, OnDismissed, PeerService},
 };
@@ -67,6 +67,10 @@ impl PeerService for Service {
 
     fn report(&self) -> Option<String> {
         serde_json::to_string(&self.handle.own_report(&self.metrics)).ok()
+    }
+
+    fn progress(&self) -> Option<Progress> {
+        self.handle.progress()
     }
 
     fn decline(&self, record: &FoundingRecord) -> bool {

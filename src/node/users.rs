@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::{Handle, handle::Phase, tokens::TokenHash};
-use crate::{error::Rejected, machine::Auth};
+use crate::{error::Rejected, machine::Auth, replica::Event};
 
 impl Handle {
     /// Returns a number that changes with the permissions, as applied on this member. It is 0 while
@@ -44,7 +44,7 @@ impl Handle {
         }
         // An invented index may be far ahead of the log. Once this member has caught up, every real
         // token is known.
-        self.caught_up(deadline).await?;
+        self.caught_up(deadline, Event::Read).await?;
         Ok(running.tokens.user_of(hash, index))
     }
 }

@@ -104,6 +104,11 @@ impl<E: Engine> RaftLog<E> {
         self.tail.limit(cache_bytes);
     }
 
+    /// Frees the memory of the durable entries before `index`. They can still be read from disk.
+    pub fn evict_before(&mut self, index: u64) {
+        self.tail.evict_before(index);
+    }
+
     /// Returns the index of the first entry that the log holds or will hold.
     pub fn first(&self) -> u64 {
         self.truncated.index + 1

@@ -92,6 +92,11 @@ impl Tail {
         }
     }
 
+    /// Drops the durable entries before `index`.
+    pub fn evict_before(&mut self, index: u64) {
+        self.compact(index.saturating_sub(1).min(self.durable));
+    }
+
     /// Removes all entries: the log now starts after `index`.
     pub fn reset(&mut self, index: u64) {
         *self = Self { cache_bytes: self.cache_bytes, ..Self::new(index) };

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use raft::eraftpb::Message;
 
+use super::Poll;
 use crate::{
     machine::AppliedBatch,
     proto::{Alarms, Command, LogPosition, Members, RequestId},
@@ -24,6 +25,10 @@ pub enum Event {
     /// Wait until the local state is recent enough for a linearizable read that begins now.
     /// Answered exactly once.
     Read(RequestId),
+    /// Like [`Event::Read`], for a read of nothing but keys. A [`Poll`] may release it early.
+    ReadKeys(RequestId),
+    /// A poll [has passed](Poll::passes), so its reads may be served.
+    PollPassed(Poll),
     /// Send the commit index to followers. Due when the last event was a moment ago and the replica
     /// [has something to announce](super::Replica::is_to_announce).
     Announce,

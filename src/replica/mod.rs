@@ -10,6 +10,7 @@
 //! ReadIndex round.
 
 mod announcements;
+mod early_reads;
 mod effect;
 mod elections;
 mod event;
@@ -47,6 +48,7 @@ use crate::{
     version::PROTOCOL,
 };
 
+pub use early_reads::Poll;
 pub use effect::{Answer, Effect, Role};
 pub use event::{Event, Restored, SnapshotMade};
 pub use status::Status;
@@ -57,7 +59,7 @@ use in_flight::{AppliesInFlight, WritesInFlight};
 use membership::Membership;
 use peer_durability::PeerDurability;
 use proposals::{Proposals, Queued};
-use reads::Reads;
+use reads::{Read, Reads};
 use snapshots::Snapshots;
 
 /// Configuration of a replica.
@@ -157,6 +159,8 @@ pub struct Replica<E: Engine> {
     told_commit: u64,
     proposals: Proposals,
     reads: Reads,
+    /// Index to apply before this member's answer to a poll counts; see `early_reads`.
+    fence: u64,
     membership: Membership,
     handover: Handover,
     persisting: WritesInFlight,
@@ -208,6 +212,7 @@ impl<E: Engine> Replica<E> {
             told_commit: 0,
             proposals: Proposals::default(),
             reads: Reads::new(options.id, options.nonce),
+            fence: node.raft.raft_log.last_index(),
             membership: Membership::default(),
             handover: Handover::default(),
             persisting,
@@ -246,7 +251,9 @@ impl<E: Engine> Replica<E> {
             Event::Message(message) => self.step(*message),
             Event::Propose(command) => self.propose(command, None, effects),
             Event::ProposeFor(asker, command) => self.propose(command, Some(asker), effects),
-            Event::Read(id) => self.read(id, effects),
+            Event::Read(id) => self.read(Read { id, may_be_early: false }, effects),
+            Event::ReadKeys(id) => self.read(Read { id, may_be_early: true }, effects),
+            Event::PollPassed(poll) => self.release_polled(poll, effects),
             Event::TransferLeader(id, target) => self.transfer_leader(id, target, effects),
             Event::Cancel(id) => self.cancel(&id, effects),
             Event::Persisted(number) => self.persisted(number, effects),
@@ -416,39 +423,6 @@ impl<E: Engine> Replica<E> {
         }
     }
 
-    fn read(&mut self, id: RequestId, effects: &mut Vec<Effect>) {
-        // Learners may read too. The leader answers every member that asks for its commit index
-        // (`step_leader` in raft.rs), and a member that has applied up to that index is up to date.
-        if !self.reads.push(id) {
-            let why = "too many reads are waiting; try again later".to_owned();
-            effects.push(Effect::Answer(id, Answer::Rejected(Rejected::Overloaded(why))));
-        }
-    }
-
-    /// Begins a ReadIndex round for the queued reads, and answers the reads that can be served.
-    ///
-    /// Invariant: commit index at a read's arrival <= index of its round <= `applied` at its answer.
-    fn begin_reads(&mut self, effects: &mut Vec<Effect>) {
-        let raft = &self.node.raft;
-        // Without a leader, or before the leader has committed an entry of its term, raft drops a
-        // round silently. The reads keep waiting.
-        let answers = raft.leader_id != 0 && (!self.leads() || raft.commit_to_current_term());
-        if answers && let Some(context) = self.reads.begin_round(self.now) {
-            mutant!(
-                ReadWithoutRound,
-                self.node.read_index(context),
-                self.reads.confirm(&context, raft.raft_log.committed)
-            );
-        }
-        self.release_reads(effects);
-    }
-
-    fn release_reads(&mut self, effects: &mut Vec<Effect>) {
-        for id in self.reads.release(self.applied.index) {
-            effects.push(Effect::Answer(id, Answer::Readable));
-        }
-    }
-
     fn cancel(&mut self, id: &RequestId, effects: &mut Vec<Effect>) {
         let rejected = if self.reads.cancel(id) {
             let own = machine::member(&self.members, self.options.id);
@@ -538,6 +512,9 @@ impl<E: Engine> Replica<E> {
         self.applied = position;
         self.applying.applied(position.index, self.now);
         self.node.advance_apply_to(position.index);
+        // Nobody will ask for entries that this member has applied and that all members have.
+        let needed = position.index.min(self.held_by_all());
+        self.node.mut_store().evict_before(needed);
         self.release_reads(effects);
         if let Some(alarms) = alarms {
             let was_marked_corrupt = self.is_marked_corrupt(self.options.id);
@@ -547,6 +524,7 @@ impl<E: Engine> Replica<E> {
         }
         if let Some(members) = members {
             self.members = members;
+            self.move_fence();
             self.peer_durability.forget(&self.members.removed_ids, self.now);
             if self.members.removed_ids.contains(&self.options.id) {
                 self.leave(effects);
@@ -577,7 +555,7 @@ impl<E: Engine> Replica<E> {
     fn refuse(&self, event: &Event, effects: &mut Vec<Effect>) {
         let id = match event {
             Event::Propose(command) | Event::ProposeFor(_, command) => command.id,
-            Event::Read(id) | Event::TransferLeader(id, _) => Some(*id),
+            Event::Read(id) | Event::ReadKeys(id) | Event::TransferLeader(id, _) => Some(*id),
             _ => None,
         };
         effects.extend(id.map(|id| Effect::Answer(id, removed())));

@@ -6,9 +6,10 @@
 //! that round may be older than the read. Raft drops rounds silently (no leader, a new term), so an
 //! unanswered round is repeated after a while under a new context.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, HashSet, VecDeque};
 
-use crate::proto::RequestId;
+use super::{Answer, Effect, Replica};
+use crate::{error::Rejected, proto::RequestId, storage::Engine};
 
 /// Maximum number of rounds in flight. There may be several, so that a read does not have to wait
 /// for the previous round. Their number is limited, because each round costs heartbeats.
@@ -17,10 +18,18 @@ const MAX_ROUNDS: usize = 8;
 /// Maximum number of waiting reads.
 const MAX_WAITING: usize = 1 << 17;
 
+/// A waiting read.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Read {
+    pub id: RequestId,
+    /// Whether a poll may release the read before its index is applied.
+    pub may_be_early: bool,
+}
+
 #[derive(Debug)]
 struct Round {
     context: Vec<u8>,
-    reads: Vec<RequestId>,
+    reads: Vec<Read>,
     born: u64,
 }
 
@@ -30,10 +39,10 @@ pub(super) struct Reads {
     member: u64,
     nonce: u64,
     sequence: u64,
-    queued: Vec<RequestId>,
+    queued: Vec<Read>,
     rounds: VecDeque<Round>,
     /// Confirmed reads, by the index that has to be applied before they are served.
-    confirmed: BTreeMap<u64, Vec<RequestId>>,
+    confirmed: BTreeMap<u64, Vec<Read>>,
     waiting: usize,
 }
 
@@ -51,7 +60,7 @@ impl Reads {
     }
 
     /// Queues a read. Returns false if too many reads are waiting.
-    pub fn push(&mut self, id: RequestId) -> bool {
+    pub fn push(&mut self, read: Read) -> bool {
         if self.waiting >= MAX_WAITING {
             return false;
         }
@@ -61,7 +70,7 @@ impl Reads {
             &mut self.queued,
             self.rounds.back_mut().map_or(&mut self.queued, |round| &mut round.reads)
         )
-        .push(id);
+        .push(read);
         true
     }
 
@@ -96,8 +105,24 @@ impl Reads {
         while let Some(entry) = self.confirmed.first_entry()
             && (*entry.key() <= applied || mutant!(ReadBeforeApplied))
         {
-            ready.extend(entry.remove());
+            ready.extend(entry.remove().into_iter().map(|read| read.id));
         }
+        self.waiting -= ready.len();
+        ready
+    }
+
+    /// Returns the confirmed reads that a poll may release.
+    pub fn held(&self) -> impl Iterator<Item = RequestId> {
+        self.confirmed.values().flatten().filter(|read| read.may_be_early).map(|read| read.id)
+    }
+
+    /// Removes and returns those of the `polled` reads that still wait.
+    pub fn release_early(&mut self, polled: &HashSet<RequestId>) -> Vec<RequestId> {
+        let mut ready = Vec::new();
+        self.confirmed.retain(|_, reads| {
+            ready.extend(reads.extract_if(.., |read| polled.contains(&read.id)).map(|it| it.id));
+            !reads.is_empty()
+        });
         self.waiting -= ready.len();
         ready
     }
@@ -115,7 +140,7 @@ impl Reads {
             .chain(self.rounds.iter_mut().map(|round| &mut round.reads))
             .chain(self.confirmed.values_mut());
         for reads in stages {
-            if let Some(at) = reads.iter().position(|read| read == id) {
+            if let Some(at) = reads.iter().position(|read| read.id == *id) {
                 reads.swap_remove(at);
                 self.waiting -= 1;
                 return true;
@@ -130,7 +155,42 @@ impl Reads {
         all.extend(self.rounds.drain(..).flat_map(|round| round.reads));
         all.extend(std::mem::take(&mut self.confirmed).into_values().flatten());
         self.waiting = 0;
-        all
+        all.into_iter().map(|read| read.id).collect()
+    }
+}
+
+impl<E: Engine> Replica<E> {
+    pub(super) fn read(&mut self, read: Read, effects: &mut Vec<Effect>) {
+        // Learners may read too. The leader answers every member that asks for its commit index
+        // (`step_leader` in raft.rs), and a member that has applied up to that index is up to date.
+        if !self.reads.push(read) {
+            let why = "too many reads are waiting; try again later".to_owned();
+            effects.push(Effect::Answer(read.id, Answer::Rejected(Rejected::Overloaded(why))));
+        }
+    }
+
+    /// Begins a ReadIndex round for the queued reads, and answers the reads that can be served.
+    ///
+    /// Invariant: commit index at a read's arrival <= index of its round <= `applied` at its answer.
+    pub(super) fn begin_reads(&mut self, effects: &mut Vec<Effect>) {
+        let raft = &self.node.raft;
+        // Without a leader, or before the leader has committed an entry of its term, raft drops a
+        // round silently. The reads keep waiting.
+        let answers = raft.leader_id != 0 && (!self.leads() || raft.commit_to_current_term());
+        if answers && let Some(context) = self.reads.begin_round(self.now) {
+            mutant!(
+                ReadWithoutRound,
+                self.node.read_index(context),
+                self.reads.confirm(&context, raft.raft_log.committed)
+            );
+        }
+        self.release_reads(effects);
+    }
+
+    pub(super) fn release_reads(&mut self, effects: &mut Vec<Effect>) {
+        for id in self.reads.release(self.applied.index) {
+            effects.push(Effect::Answer(id, Answer::Readable));
+        }
     }
 }
 
@@ -142,12 +202,33 @@ mod tests {
         RequestId { member: 1, nonce: 9, sequence }
     }
 
+    fn read(sequence: u64) -> Read {
+        Read { id: id(sequence), may_be_early: true }
+    }
+
+    #[test]
+    fn a_poll_releases_only_reads_of_keys_that_were_confirmed_before_it() {
+        let mut reads = Reads::new(1, 9);
+        for read in [read(1), read(2), Read { may_be_early: false, ..read(3) }] {
+            reads.push(read);
+        }
+        let first = reads.begin_round(0).unwrap();
+        reads.confirm(&first, 5);
+        reads.push(read(4));
+        let second = reads.begin_round(0).unwrap();
+        let polled = reads.held().collect();
+        reads.confirm(&second, 5);
+        assert!(reads.cancel(&id(2)));
+        assert_eq!(reads.release_early(&polled), [id(1)]);
+        assert_eq!((reads.release(5).len(), reads.waiting), (2, 0));
+    }
+
     #[test]
     fn a_round_takes_what_was_queued_before_it_and_nothing_after() {
         let mut reads = Reads::new(1, 9);
-        assert!(reads.push(id(1)) && reads.push(id(2)));
+        assert!(reads.push(read(1)) && reads.push(read(2)));
         let first = reads.begin_round(0).unwrap();
-        assert!(reads.push(id(3)));
+        assert!(reads.push(read(3)));
         let second = reads.begin_round(0).unwrap();
         assert_ne!(first, second);
         reads.confirm(&first, 5);
@@ -160,7 +241,7 @@ mod tests {
     #[test]
     fn an_unanswered_round_is_asked_again_under_a_new_context() {
         let mut reads = Reads::new(1, 9);
-        reads.push(id(1));
+        reads.push(read(1));
         let first = reads.begin_round(10).unwrap();
         reads.retry(9);
         assert_eq!(reads.begin_round(11), None);
@@ -177,7 +258,7 @@ mod tests {
     fn a_cancelled_read_is_found_in_every_stage() {
         let mut reads = Reads::new(1, 9);
         for sequence in 1..=3 {
-            reads.push(id(sequence));
+            reads.push(read(sequence));
             if sequence < 3 {
                 let context = reads.begin_round(0).unwrap();
                 if sequence == 1 {

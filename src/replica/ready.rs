@@ -271,6 +271,7 @@ impl<E: Engine> Replica<E> {
         }
         // Raft drops its ReadIndex rounds at every change of role.
         self.reads.retry(self.now);
+        self.move_fence();
         self.told = role;
         effects.push(Effect::Role(role));
         Ok(())

@@ -12,6 +12,8 @@ pub struct Status {
     pub commit_index: u64,
     /// Index of the last applied entry.
     pub applied_index: u64,
+    /// Whether this member's answer to a [`Poll`](super::Poll) counts.
+    pub is_past_fence: bool,
     /// Index of the first entry in the log.
     pub first_index: u64,
     /// Index of the last entry in the log.
@@ -43,6 +45,7 @@ impl<E: Engine> Replica<E> {
             role: self.present_role(),
             commit_index: raft.raft_log.committed,
             applied_index: self.applied.index,
+            is_past_fence: self.applied.index >= self.fence,
             first_index: log.first(),
             last_index: log.last(),
             snapshot_index: self.snapshots.newest_index(),

@@ -22,7 +22,7 @@ use crate::{
     net::{dialer::Dialer, tls},
     proto::{
         ForwardRequest, ForwardResponse, FoundingHello, FoundingRecord, Identity, JoinRequest,
-        JoinResponse, Members, forward_request::Request,
+        JoinResponse, Members, Progress, forward_request::Request,
     },
     raftlog::DurableState,
     version::{BATCHES, Versions},
@@ -235,6 +235,20 @@ impl PeerClient {
         to: u64,
     ) -> Result<String, CallError> {
         let request = self.http.get(format!("{url}/raft/report")).timeout(QUESTION_TIMEOUT);
+        answer(headers::identify(request, identity, to), Some(identity.cluster_id)).await
+    }
+
+    /// Returns how much of the log the peer `to` has shown to clients.
+    ///
+    /// # Errors
+    /// As [`founders`](Self::founders).
+    pub async fn progress(
+        &self,
+        url: &str,
+        identity: &Identity,
+        to: u64,
+    ) -> Result<Progress, CallError> {
+        let request = self.http.get(format!("{url}/raft/progress")).timeout(QUESTION_TIMEOUT);
         answer(headers::identify(request, identity, to), Some(identity.cluster_id)).await
     }
 

@@ -40,6 +40,7 @@ use raft::eraftpb::Message;
 use crate::{
     proto::{
         ForwardRequest, ForwardResponse, FoundingHello, FoundingRecord, JoinRequest, JoinResponse,
+        Progress,
     },
     raftlog::DurableState,
 };
@@ -74,6 +75,11 @@ pub trait PeerService: Send + Sync + 'static {
 
     /// Returns this member's report about itself, as JSON. May block.
     fn report(&self) -> Option<String> {
+        None
+    }
+
+    /// Returns this member's answer to a [`Poll`](crate::replica::Poll). May block.
+    fn progress(&self) -> Option<Progress> {
         None
     }
 

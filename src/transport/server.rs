@@ -102,6 +102,7 @@ pub fn router(service: Arc<dyn PeerService>, client: PeerClient, options: Server
         .route("/raft/founders", get(founders))
         .route("/raft/members", get(members))
         .route("/raft/report", get(report))
+        .route("/raft/progress", get(progress))
         .layer(middleware::from_fn_with_state(Arc::clone(&server), introduce))
         .with_state(server)
 }
@@ -289,15 +290,28 @@ async fn members(State(server): ServerState, headers: HeaderMap) -> Result<Respo
 
 /// Members of earlier versions answer this call with 404.
 async fn report(State(server): ServerState, headers: HeaderMap) -> Result<Response, Refusal> {
-    server.admit(&headers)?;
-    // On a thread of its own, because heartbeats share this runtime.
-    match tokio::task::spawn_blocking(move || server.service.report()).await {
-        Ok(Some(report)) => Ok(encode(&report)),
-        _ => Err(Refusal::new(StatusCode::SERVICE_UNAVAILABLE, "this member has no report")),
-    }
+    server.answer_aside(&headers, |service| service.report()).await
+}
+
+/// Members of earlier versions answer this call with 404.
+async fn progress(State(server): ServerState, headers: HeaderMap) -> Result<Response, Refusal> {
+    server.answer_aside(&headers, |service| service.progress()).await
 }
 
 impl Server {
+    /// Answers a member's question on a blocking thread, because heartbeats share this runtime.
+    async fn answer_aside<M: prost::Message + 'static>(
+        self: Arc<Self>,
+        headers: &HeaderMap,
+        answer: fn(&dyn PeerService) -> Option<M>,
+    ) -> Result<Response, Refusal> {
+        self.admit(headers)?;
+        match tokio::task::spawn_blocking(move || answer(&*self.service)).await {
+            Ok(Some(report)) => Ok(encode(&report)),
+            _ => Err(Refusal::new(StatusCode::SERVICE_UNAVAILABLE, "this member has no report")),
+        }
+    }
+
     /// Accepts a request if its headers prove that it comes from a member of this cluster and is
     /// meant for this one.
     fn admit(self: &Arc<Self>, headers: &HeaderMap) -> Result<(Caller, Joined), Refusal> {

@@ -132,7 +132,10 @@ impl<S: Store> History<S> {
         let batch = self.machine.apply(&self.log[first..]).unwrap();
         self.check_batch(first, &batch)?;
         self.check_changes(known, leases, &batch)?;
-        self.hoarder.apply_for(false, &self.log[first..]).unwrap();
+        let mut next = first;
+        while next < self.log.len() {
+            next += self.hoarder.apply_for(false, &self.log[next..]).unwrap().entries.len();
+        }
         Ok(())
     }
 

@@ -31,6 +31,7 @@ mod notes;
 mod oracle;
 mod permissions;
 mod plan;
+mod polls;
 mod requests;
 mod rollback;
 mod sim;
@@ -63,6 +64,7 @@ const EXPECTED: &[(&str, u64)] = &[
     ("operations explained", 100_000),
     ("writes", 50_000),
     ("reads", 20_000),
+    ("polls passed", 1_000),
     ("unknown", 500),
     ("not applied", 500),
     ("forwarded", 20_000),

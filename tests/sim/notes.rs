@@ -32,7 +32,9 @@ pub fn event(sim: &mut Sim, node: u64, event: &Event) {
             let sequence = command.id.map_or(0, |id| id.sequence);
             sim.note("propose", node, &[sequence], || format!("{:?}", command.op));
         }
-        Event::Read(id) => sim.note("read", node, &[id.sequence], String::new),
+        Event::Read(id) | Event::ReadKeys(id) => {
+            sim.note("read", node, &[id.sequence], String::new)
+        }
         Event::Cancel(id) => sim.note("cancel", node, &[id.sequence], String::new),
         Event::Unreachable(to) => sim.note("unreachable", node, &[*to], String::new),
         Event::Speaks { member, newest } => {
@@ -45,7 +47,11 @@ pub fn event(sim: &mut Sim, node: u64, event: &Event) {
             let numbers = [*to, position.index, u64::from(*success)];
             sim.note("snapshot sent", node, &numbers, String::new);
         }
-        Event::Applied(_) | Event::Restored(_) | Event::SnapshotMade(_) | Event::StepDown => {
+        Event::Applied(_)
+        | Event::Restored(_)
+        | Event::SnapshotMade(_)
+        | Event::StepDown
+        | Event::PollPassed(_) => {
             sim.note("event", node, &[], || format!("{event:?}").chars().take(60).collect());
         }
     }

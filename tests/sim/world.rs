@@ -148,10 +148,13 @@ impl World {
             Action::Process { node, epoch, step } => {
                 let (sim, node) = self.with(node);
                 if node.epoch == epoch {
-                    let id = node.id;
+                    let (id, is_pump) = (node.id, matches!(step, Step::Pump));
                     match sim.now < node.paused_until {
                         true => sim.step(id, epoch, node.paused_until - sim.now, step),
                         false => node.step(sim, step),
+                    }
+                    if is_pump {
+                        self.check_poll(id);
                     }
                 }
             }

@@ -199,7 +199,7 @@ impl Etcd {
         if self.handle().leadership().learner {
             return Err(Error::NotForLearner.into());
         }
-        self.read().await
+        self.read_keys().await
     }
 
     /// Returns where to run the read of a Range request.
@@ -238,7 +238,7 @@ impl Etcd {
         let view = if checks::is_serializable(&request) {
             self.serializable_view().await?
         } else {
-            self.read().await?
+            self.read_keys().await?
         };
         let max_bytes = self.shared.limits.max_response_bytes;
         let asked = Arc::new((view, request));

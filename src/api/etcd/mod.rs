@@ -182,10 +182,17 @@ impl Etcd {
 
     /// Returns a linearizable view: it shows everything acknowledged before this call.
     async fn read(&self) -> Result<View<RocksEngine>, Status> {
-        self.handle().read().await.map_err(|rejected| {
-            self.shared.metrics.activity.failed_reads.inc();
-            self.rejected(rejected)
-        })
+        self.handle().read().await.map_err(|rejected| self.read_failed(rejected))
+    }
+
+    /// Returns a linearizable view from which only keys are read.
+    async fn read_keys(&self) -> Result<View<RocksEngine>, Status> {
+        self.handle().read_keys().await.map_err(|rejected| self.read_failed(rejected))
+    }
+
+    fn read_failed(&self, rejected: Rejected) -> Status {
+        self.shared.metrics.activity.failed_reads.inc();
+        self.rejected(rejected)
     }
 
     /// Waits until this member has applied everything acknowledged before this call.

@@ -70,7 +70,7 @@ pub(super) async fn get(api: &Api, key: Bytes, head: &Parts) -> Result<Response,
     )?;
     let conditions = Conditions::parse(&head.headers)?;
     let view = match consistency {
-        Consistency::Linearizable => api.handle.read().await?,
+        Consistency::Linearizable => api.handle.read_keys().await?,
         Consistency::Stale => api.handle.view()?,
     };
     let reading = api.may_read(&view, &key, b"")?;

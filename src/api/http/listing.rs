@@ -163,7 +163,7 @@ pub(super) async fn answer(
     let listing = Listing::parse(prefix, options)?;
     let slot = api.reads.stream_slot().await;
     let view = match listing.consistency {
-        Consistency::Linearizable => api.handle.read().await?,
+        Consistency::Linearizable => api.handle.read_keys().await?,
         Consistency::Stale => api.handle.view()?,
     };
     let (first, range_end) = prefix_range(&listing.prefix);

@@ -294,7 +294,7 @@ pub(super) async fn answer(api: &Api, head: &Parts, body: Body) -> Result<Respon
             other => Err(Refusal::unexpected(other)),
         };
     }
-    let view = api.handle.read().await?;
+    let view = api.handle.read_keys().await?;
     let (reading, read_view) = (api.requester.may_read_txn(view.auth(), &request)?, view.clone());
     let request = Arc::new(request);
     let read = move || {

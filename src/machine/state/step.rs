@@ -43,6 +43,12 @@ impl<'a> Decoded<'a> {
         };
         Self { entry, payload }
     }
+
+    /// Returns whether the entry ends with a command that may delete any number of keys.
+    pub fn may_delete_many(&self) -> bool {
+        let last = self.payload.as_ref().ok().and_then(|payload| payload.commands.last());
+        last.is_some_and(command::may_delete_many)
+    }
 }
 
 /// An apply batch under construction.
