@@ -86,7 +86,8 @@ impl Etcd {
         command.args(["--listen-peer-urls", peer_url, "--initial-advertise-peer-urls", peer_url]);
         command.args(["--initial-cluster", &format!("default={peer_url}")]);
         let log = fs::File::create(data_dir.with_extension("log")).unwrap();
-        let child = command.stdout(Stdio::null()).stderr(log).spawn().unwrap();
+        command.stdout(Stdio::null()).stderr(log);
+        let child = metastore_harness::spawn(command).unwrap();
         let etcd = Self { child, client_url };
         etcd.ctl(&["endpoint", "status"], b"");
         etcd

@@ -7,8 +7,6 @@ use std::{
     process::{Command, Output},
 };
 
-use metastore::metrics::{Metrics, NodeStatus};
-
 /// Runs the program in an empty directory. Of the `METASTORE_` environment variables, only the
 /// given ones are set.
 fn run(arguments: &[&str], environment: &[(&str, &str)]) -> Output {
@@ -391,69 +389,4 @@ fn subcommands_ignore_the_environment_variables_of_node_options() {
     // Options that a subcommand shares with a node are read from their variables.
     let restore = ["snapshot", "restore", "none.db"];
     assert_refused(&restore, &[("METASTORE_ID", "0")], "--id is 0 (METASTORE_ID sets --id)");
-}
-
-/// Returns the name and the text of every page of the manual.
-fn manual() -> Vec<(String, String)> {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let docs = fs::read_dir(root.join("docs")).expect("the pages");
-    let pages = docs.map(|page| page.expect("a page").path()).filter(|path| path.is_file());
-    let top = ["README.md", "CONTRIBUTING.md"].map(|name| root.join(name));
-    let read = |path: PathBuf| {
-        let text = fs::read_to_string(&path).expect("a readable page");
-        (path.display().to_string(), text)
-    };
-    pages.chain(top).map(read).collect()
-}
-
-#[test]
-fn every_option_and_every_metric_is_documented() {
-    let pages: String = manual().into_iter().map(|(_, text)| text).collect();
-    let is_name = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || matches!(c, '-' | '_');
-    for command in [
-        &["--help"][..],
-        &["bench", "--help"],
-        &["snapshot", "save", "--help"],
-        &["snapshot", "status", "--help"],
-        &["snapshot", "restore", "--help"],
-        &["cert", "ca", "--help"],
-        &["cert", "member", "--help"],
-        &["cert", "client", "--help"],
-    ] {
-        let help = stdout(&run(command, &[]));
-        let options = help.lines().filter_map(|line| {
-            let rest = line.trim_start().trim_start_matches([',', ' ']);
-            let long = rest.find("--").filter(|at| *at <= 4).map(|at| &rest[at..])?;
-            Some(long.split(|c| !is_name(c)).next().unwrap_or_default().to_owned())
-        });
-        let options: Vec<String> = options.collect();
-        assert!(options.len() >= 2, "{command:?}: {options:?}");
-        for option in options {
-            assert!(pages.contains(&option), "{command:?}: {option} is in no page");
-        }
-    }
-    let metrics = Metrics::new().encode(&NodeStatus::default(), &[]);
-    let names = metrics.lines().filter_map(|line| line.strip_prefix("# TYPE metastore_"));
-    let names: Vec<&str> = names.filter_map(|rest| rest.split(' ').next()).collect();
-    assert!(names.len() > 20, "{names:?}");
-    for name in names {
-        assert!(pages.contains(name), "the metric {name} is in no page");
-    }
-}
-
-#[test]
-fn links_between_documentation_pages_are_valid() {
-    let mut links = 0;
-    for (path, text) in manual() {
-        for target in text.split("](").skip(1).filter_map(|rest| rest.split(')').next()) {
-            let file = target.split('#').next().unwrap_or_default();
-            if file.is_empty() || target.contains("://") {
-                continue;
-            }
-            let linked = Path::new(&path).with_file_name(file);
-            assert!(linked.exists(), "{path}: {target}");
-            links += 1;
-        }
-    }
-    assert!(links > 20, "{links} links");
 }

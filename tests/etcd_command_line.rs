@@ -75,7 +75,8 @@ impl Place {
     /// Starts a member, with its log in a file of this name.
     fn start(&self, name: &str, mut command: Command) -> Running {
         let log = fs::File::create(self.path(name)).expect("make a log file");
-        Running(command.stdout(Stdio::null()).stderr(log).spawn().expect("start etcd"))
+        command.stdout(Stdio::null()).stderr(log);
+        Running(metastore_harness::spawn(command).expect("start etcd"))
     }
 
     fn run(&self, flags: &[&str]) -> Output {

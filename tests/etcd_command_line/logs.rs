@@ -17,7 +17,8 @@ async fn every_output_gets_every_line_with_the_fields_of_etcd() {
     let flags = "--log-level=debug --log-outputs=stdout,file --warning-unary-request-duration=1µs";
     let mut command = place.with_flags(&format!("{} {flags}", alone(&clients)));
     let [out, err] = ["out", "err"].map(|name| File::create(place.path(name)).expect("a file"));
-    let member = Running(command.stdout(out).stderr(err).spawn().expect("start etcd"));
+    command.stdout(out).stderr(err);
+    let member = Running(metastore_harness::spawn(command).expect("start etcd"));
     place.logged("out", READY).await;
     let mut client = Client::connect([clients], None).await.expect("a client");
     client.put("key", "value", None).await.expect("a put");

@@ -42,7 +42,8 @@ impl Etcd {
         command.arg("--cert-file").arg(certs.join("member-localhost.crt"));
         command.arg("--key-file").arg(certs.join("member-localhost.key"));
         let log = File::create(certs.join("etcd.log")).expect("a log file");
-        let child = command.stdout(Stdio::null()).stderr(log).spawn().expect("start etcd");
+        command.stdout(Stdio::null()).stderr(log);
+        let child = metastore_harness::spawn(command).expect("start etcd");
         let etcd = Self { child, url };
         let ctl = |arguments: &[&str]| {
             let mut command = Command::new("etcdctl");

@@ -57,7 +57,8 @@ impl Etcd {
         command.args(["--listen-peer-urls", peer_url, "--initial-advertise-peer-urls", peer_url]);
         command.args(["--initial-cluster", &format!("default={peer_url}")]);
         let log = fs::File::create(data_dir.with_extension("log")).expect("a log file");
-        let child = command.stdout(Stdio::null()).stderr(log).spawn().expect("start etcd");
+        command.stdout(Stdio::null()).stderr(log);
+        let child = metastore_harness::spawn(command).expect("start etcd");
         Self { child, port }
     }
 
