@@ -54,7 +54,7 @@ export PROTOC ?= /opt/homebrew/opt/protobuf@21/bin/protoc
 endif
 endif
 
-.PHONY: help run cluster build release test clients statements kubernetes products verify fix sim mutants bench chaos powercut diskfaults upgrade fixtures abuse fuzz clean deps
+.PHONY: help run cluster build release test suites clients statements kubernetes products verify fix sim mutants bench chaos powercut diskfaults upgrade fixtures abuse fuzz clean deps
 
 help: ## list all targets
 	@grep -E '^[a-z]+:.*##' Makefile | sed 's/:.*## /	/' | expand -t 10
@@ -83,10 +83,12 @@ release: ## build the archive, the .deb and the image's root in target/dist (nee
 %/learned.profdata: | deps
 	$(with_ccache) scripts/pgo.sh "$@"
 
-test: deps ## run all tests; those with third-party clients need `make clients` first
-	METASTORE_TEST_CLIENTS="$(CLIENTS)" METASTORE_PREVIOUS="$(wildcard $(PREVIOUS_DIR)/metastore)" \
-		$(CARGO) test --workspace
+test: suites ## run all tests; those with third-party clients need `make clients` first
 	$(MAKE) --no-print-directory mutants
+
+suites: deps ## run all tests except the seeded bugs
+	METASTORE_TEST_CLIENTS="$(CLIENTS)" METASTORE_PREVIOUS="$(wildcard $(PREVIOUS_DIR)/metastore)" \
+		$(CARGO) test --workspace --no-fail-fast
 
 clients: ## install the third-party clients that tests use (etcdctl, Python, Node, Chromium)
 	@scripts/deps.sh clients
