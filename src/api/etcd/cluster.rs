@@ -33,8 +33,8 @@ const MAX_ATTEMPTS: usize = 8;
 /// Maximum number of permanent learners without `--max-learners`.
 const MAX_LEARNERS: usize = 1;
 
-/// Maximum time to wait until this member has applied a removal, which may have cost the quorum.
-const REMOVAL_WAIT: Duration = Duration::from_secs(1);
+/// Maximum time to wait until this member has applied a change, which may have cost the quorum.
+const CHANGE_WAIT: Duration = Duration::from_secs(1);
 
 impl Etcd {
     /// Returns a header without a revision, as in etcd's Cluster service.
@@ -58,10 +58,14 @@ impl Etcd {
         }
     }
 
-    /// Returns the members, including a change that was just acknowledged.
-    async fn members_now(&self) -> Result<Vec<Member>, Status> {
-        self.catch_up().await?;
-        Ok(list(&self.handle().members()))
+    /// Returns the members after a change of one of them. The change is applied, so the answer must
+    /// not fail if this member cannot catch up.
+    async fn members_after(&self, changed: &proto::Member) -> Vec<Member> {
+        let _stale_otherwise = tokio::time::timeout(CHANGE_WAIT, self.catch_up()).await;
+        let mut members = list(&self.handle().members());
+        members.retain(|member| member.id != changed.id);
+        members.insert(members.partition_point(|member| member.id < changed.id), describe(changed));
+        members
     }
 }
 
@@ -105,7 +109,7 @@ impl Cluster for Etcd {
                     return Ok(Response::new(MemberAddResponse {
                         header: self.cluster_header(),
                         member: Some(describe(&added)),
-                        members: self.members_now().await?,
+                        members: self.members_after(&added).await,
                     }));
                 }
                 // A concurrent addition took the id or the URL.
@@ -128,7 +132,7 @@ impl Cluster for Etcd {
         etcd.change_member(op, Error::NotEnoughStarted).await?;
         // A removed member cannot catch up any more. The removal has succeeded either way.
         if id != self.handle().leadership().member_id {
-            let _stale_otherwise = tokio::time::timeout(REMOVAL_WAIT, self.catch_up()).await;
+            let _stale_otherwise = tokio::time::timeout(CHANGE_WAIT, self.catch_up()).await;
         }
         let mut members = list(&self.handle().members());
         members.retain(|member| member.id != id);
@@ -143,8 +147,8 @@ impl Cluster for Etcd {
         let MemberUpdateRequest { id, peer_ur_ls } = request.into_inner();
         let (peer_url, more_peer_urls) = split_urls(&peer_urls(&peer_ur_ls)?);
         let op = Op::SetPeerUrl(SetPeerUrl { id, peer_url, more_peer_urls });
-        etcd.change_member(op, Error::PeerUrlExists).await?;
-        let members = self.members_now().await?;
+        let changed = etcd.change_member(op, Error::PeerUrlExists).await?;
+        let members = self.members_after(&changed).await;
         Ok(Response::new(MemberUpdateResponse { header: self.cluster_header(), members }))
     }
 
@@ -178,8 +182,8 @@ impl Cluster for Etcd {
             Some(_) => {}
         }
         let op = Op::PromoteMember(PromoteMember { id });
-        etcd.change_member(op, Error::LearnerNotReady).await?;
-        let members = self.members_now().await?;
+        let changed = etcd.change_member(op, Error::LearnerNotReady).await?;
+        let members = self.members_after(&changed).await;
         Ok(Response::new(MemberPromoteResponse { header: self.cluster_header(), members }))
     }
 }
