@@ -4,8 +4,9 @@
 //! cluster a second time. Raft would take the two logs for one. But two majorities share a member,
 //! and that member has another incarnation in each. So every stream carries the sender's *lineage*:
 //! all incarnations that it has heard of. The receiver refuses a lineage that contradicts its own,
-//! and stores any other before it reads a message. The bindings in the log would not do, because a
-//! write can be acknowledged before they are applied.
+//! and stores any other before it reads a message. A sender that has heard of more since then opens
+//! its stream again before the next message. The bindings in the log would not do, because a write
+//! can be acknowledged before they are applied.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -218,4 +219,29 @@ fn parse(text: &str) -> Option<Incarnations> {
         u64::from_str_radix(id, 16).ok().zip(u64::from_str_radix(incarnation, 16).ok())
     };
     text.split_whitespace().map(pair).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::{collection::btree_map, prelude::*, test_runner::RngSeed};
+
+    use super::*;
+
+    proptest! {
+        #![proptest_config(ProptestConfig {
+            rng_seed: RngSeed::Fixed(1),
+            failure_persistence: None,
+            ..ProptestConfig::default()
+        })]
+
+        #[test]
+        fn a_printed_lineage_is_read_back_whole_or_refused(
+            known in btree_map(any::<u64>(), any::<u64>(), 0..9),
+            damage in "[g-z=é]{1,4}",
+        ) {
+            let text = print(&known);
+            prop_assert_eq!(parse(&format!("{text}\r\n")), Some(known));
+            prop_assert_eq!(parse(&format!("{text}{damage}")), None);
+        }
+    }
 }

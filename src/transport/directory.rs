@@ -68,7 +68,7 @@ struct DirectoryState {
     word: Mutex<(DurableState, Arc<PeerStates>)>,
     traffic: Traffic,
     // Needs a lock, because each stream has a task. Held for one copy.
-    lineage: Mutex<Option<String>>,
+    lineage: Mutex<Option<Arc<str>>>,
 }
 
 #[derive(Debug)]
@@ -106,10 +106,10 @@ impl Directory {
 
     /// Sets the incarnations that this member reports when it opens a stream.
     pub fn set_lineage(&self, lineage: String) {
-        *self.shared.lineage.lock() = Some(lineage);
+        *self.shared.lineage.lock() = Some(lineage.into());
     }
 
-    pub(super) fn lineage(&self) -> Option<String> {
+    pub(super) fn lineage(&self) -> Option<Arc<str>> {
         self.shared.lineage.lock().clone()
     }
 

@@ -64,6 +64,8 @@ pub(super) struct Lane {
     members: watch::Receiver<Arc<Members>>,
     traffic: Arc<PeerTraffic>,
     said: Option<(String, Instant)>,
+    /// Lineage with which the stream was opened.
+    presented: Option<Arc<str>>,
 }
 
 /// Reason why a connection ended.
@@ -72,6 +74,8 @@ enum Ended {
     Drained,
     /// The peer has a new URL.
     Moved,
+    /// The peer must check a newer lineage before it gets the next batch.
+    LineageGrew,
     /// The connection failed.
     Broke(String),
 }
@@ -86,7 +90,7 @@ impl Lane {
     ) -> Self {
         let members = context.directory.subscribe();
         let traffic = context.directory.traffic(peer);
-        Self { peer, kind, waiting, losses, context, members, traffic, said: None }
+        Self { peer, kind, waiting, losses, context, members, traffic, said: None, presented: None }
     }
 
     /// Runs until the peer is removed, which drops the sender of the queue.
@@ -114,12 +118,12 @@ impl Lane {
                     self.traffic.streams.inc();
                     let since = Instant::now().into_std();
                     self.report(Some(Link { since, url: url.clone() }));
-                    let ended = self.feed(&url, frames, response).await;
+                    let ended = self.serve(&url, frames, response).await;
                     self.report(None);
                     self.traffic.streams.dec();
                     match ended {
                         Ended::Drained => return,
-                        Ended::Moved => continue,
+                        Ended::Moved | Ended::LineageGrew => continue,
                         Ended::Broke(why) => self.complain(&url, &why),
                     }
                 }
@@ -147,7 +151,7 @@ impl Lane {
 
     /// Opens the stream. Sends nothing before the peer has accepted it. Otherwise a refusal could
     /// be lost, because the connection is still being written to.
-    async fn connect(&self, url: &str) -> Result<(mpsc::Sender<Bytes>, Response), CallError> {
+    async fn connect(&mut self, url: &str) -> Result<(mpsc::Sender<Bytes>, Response), CallError> {
         let (frames, batches) = mpsc::channel::<Bytes>(BATCHES);
         let batches = stream::unfold(batches, |mut batches| async move {
             batches.recv().await.map(|batch| (Ok::<_, Infallible>(batch), batches))
@@ -155,7 +159,8 @@ impl Lane {
         let context = &self.context;
         let identity = context.directory.identity();
         let mut request = context.client.stream(url, self.kind.path(), identity, self.peer);
-        if let Some(lineage) = context.directory.lineage() {
+        self.presented = context.directory.lineage();
+        if let Some(lineage) = self.presented.as_deref() {
             request = request.header(headers::LINEAGE, lineage);
         }
         let own_url = context.directory.own_url();
@@ -177,20 +182,43 @@ impl Lane {
         Ok((frames, response))
     }
 
+    /// Feeds the stream, and opens it again without a loss whenever the lineage has grown.
+    async fn serve(
+        &mut self,
+        url: &str,
+        mut frames: mpsc::Sender<Bytes>,
+        mut response: Response,
+    ) -> Ended {
+        let mut batch = BytesMut::new();
+        loop {
+            match self.feed(url, frames, response, &mut batch).await {
+                Ended::LineageGrew => {}
+                ended => return ended,
+            }
+            (frames, response) = match self.connect(url).await {
+                Ok(opened) => opened,
+                Err(failure) => return Ended::Broke(failure.to_string()),
+            };
+        }
+    }
+
     /// Sends queued messages until the connection ends.
+    ///
+    /// Invariant: a message leaves only after the peer has accepted every incarnation that this
+    /// member knew when raft made the message.
     async fn feed(
         &mut self,
         url: &str,
         frames: mpsc::Sender<Bytes>,
         mut response: Response,
+        batch: &mut BytesMut,
     ) -> Ended {
         let timing = self.context.timing;
         let mut keep_alive = time::interval(timing.heartbeat);
         keep_alive.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut silence = pin!(time::sleep(timing.silence()));
-        let mut batch = BytesMut::new();
         let mut wrote = false;
-        loop {
+        let ended = loop {
             tokio::select! {
                 heard = response.chunk() => match heard {
                     Ok(Some(_)) => silence.as_mut().reset(Instant::now() + timing.silence()),
@@ -201,10 +229,13 @@ impl Lane {
                     return Ended::Broke(format!("no data received for {:?}", timing.silence()));
                 }
                 message = self.waiting.next(), if batch.is_empty() => match message {
-                    Some(message) => self.fill(&mut batch, message),
-                    None => break,
+                    Some(message) => self.fill(batch, message),
+                    None => break Ended::Drained,
                 },
                 permit = frames.reserve(), if !batch.is_empty() => match permit {
+                    Ok(_) if self.presented != self.context.directory.lineage() => {
+                        break Ended::LineageGrew;
+                    }
                     Ok(permit) => {
                         self.traffic.sent_bytes.inc_by(batch.len() as u64);
                         permit.send(batch.split().freeze());
@@ -227,10 +258,10 @@ impl Lane {
                     }
                 }
             }
-        }
+        };
         drop(frames);
         read_to_end(response).await;
-        Ended::Drained
+        ended
     }
 
     /// Adds a message to the batch, and further queued messages as long as they fit.

@@ -129,3 +129,16 @@ async fn a_force_does_not_commit_the_removal_of_its_own_member() {
     assert_eq!(Recovered::read(&open()).expect("read the log").hard_state, log.hard_state);
     assert!(!site.place.path("m0.etcd/forcing").exists());
 }
+
+/// The fixture is the first of two founders, with its `member-id` and `lineage`.
+#[tokio::test]
+async fn a_released_directory_of_a_member_opens_with_its_id_and_its_keys() {
+    let site = Site::new();
+    let fixture = "tests/fixtures/raft-1.state-5.protocol-7/etcd-member";
+    let mut copy = std::process::Command::new("cp");
+    copy.args(["-R", fixture]).arg(site.place.path("m0.etcd"));
+    assert!(copy.status().expect("run cp").success());
+    let _member = site.serve(0, &[FORCE]).await;
+    assert_eq!(site.endpoint(0).get("key").await.as_deref(), Some("value"));
+    assert_eq!(site.members(0).await[0]["ID"], 0xbdae_9bbc_11dd_390d_u64.to_string());
+}

@@ -105,6 +105,8 @@ struct Service {
     refuse_snapshots: Mutex<bool>,
     dismissed: Mutex<Option<Dismissal>>,
     told: Notify,
+    /// Every lineage that a stream has presented.
+    lineages: Mutex<Vec<String>>,
 }
 
 impl PeerService for Service {
@@ -114,6 +116,11 @@ impl PeerService for Service {
 
     fn hello(&self) -> FoundingHello {
         FoundingHello { member_id: 2, incarnation: incarnation(2), ..FoundingHello::default() }
+    }
+
+    fn admits_lineage(&self, theirs: &str, _is_member: bool, _directory: &Directory) -> bool {
+        self.lineages.lock().push(theirs.to_owned());
+        true
     }
 
     fn forward(&self, _from: u64, request: ForwardRequest) -> BoxFuture<'_, ForwardResponse> {
@@ -206,6 +213,7 @@ impl Node {
             refuse_snapshots: Mutex::new(false),
             dismissed: Mutex::default(),
             told: Notify::new(),
+            lineages: Mutex::default(),
         });
         let mut node = Self {
             id,

@@ -316,3 +316,17 @@ async fn a_silent_receiver_is_redialled() {
     }
     peer.abort();
 }
+
+/// A founder may learn of a second founding after it has opened a stream to a member of the first.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_peer_checks_a_grown_lineage_before_the_next_message_and_loses_none() {
+    let (one, two) = pair();
+    let outboxes = one.outboxes();
+    for round in 1..=20 {
+        outboxes.send(heartbeat(1, 2, 0));
+        one.directory.set_lineage(round.to_string());
+        outboxes.send(heartbeat(1, 2, round));
+        assert_eq!([two.message(), two.message()], [heartbeat(1, 2, 0), heartbeat(1, 2, round)]);
+        assert!(two.service.lineages.lock().contains(&round.to_string()), "round {round}");
+    }
+}
