@@ -9,7 +9,13 @@ use futures_util::future::{FutureExt as _, join_all, select_ok};
 use serde::{Deserialize, Serialize};
 
 use super::handle::{Handle, Phase, Running, not_running};
-use crate::{error::Rejected, metrics::Metrics, proto::Member, transport::CallError};
+use crate::{
+    error::Rejected,
+    machine,
+    metrics::Metrics,
+    proto::{Member, etcdserverpb::AlarmType},
+    transport::CallError,
+};
 
 /// Time after which a silent member counts as unreachable.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -130,7 +136,13 @@ impl Handle {
             Err(error) => MemberState::Unreachable { error: error.to_string() },
         };
         let raised = self.alarms();
-        let alarms = raised.alarms.iter().filter(|alarm| alarm.member_id == member.id);
+        let known = running.directory.applied();
+        // The NOSPACE alarm of a member that has left still stops the writes of all others.
+        let alarms =
+            raised.alarms.iter().filter(|alarm| match machine::member(&known, alarm.member_id) {
+                Some(named) => named.id == member.id,
+                None => alarm.alarm() == AlarmType::Nospace,
+            });
         MemberOverview {
             id: member.id,
             name: member.name.clone(),

@@ -58,7 +58,24 @@ async fn an_alarm_fails_the_status_until_it_is_disarmed() {
     assert!(sh.start("$M status").ends(1).0.contains("nospace"));
     sh.fails("$M put k v", 1, "alarm disarm");
     assert_eq!(sh.ok("$M alarm disarm && $M alarm list"), "1 nospace\n");
+    let of_removed = alarm.replace('1', "9");
+    cluster.http(1).expect(200, http::Method::POST, "/v3/maintenance/alarm", &of_removed).await;
+    sh.fails("$M status", 1, "an alarm is raised");
+    sh.ok("$M alarm disarm");
     assert_eq!(sh.ok("$M auth status"), "disabled\n");
     assert_eq!(sh.json("$M status")["name"], "metastore-1");
     assert!(sh.json("$M status")["uptime_s"].is_u64());
+}
+
+#[tokio::test]
+async fn a_learner_that_has_caught_up_is_promoted() {
+    let cluster = Cluster::start(1).await;
+    let sh = Shell::of(&cluster, &[1]);
+    let add = format!("$M member add http://127.0.0.1:{} --learner", free_port());
+    let start = sh.ok(&add).trim().replacen("metastore", "$M", 1);
+    let (dir, port) = (cluster.dir().display(), free_port());
+    let _new = sh.start(&format!("cd '{dir}' && exec {start} --port {port} 2>new.log"));
+    sh.until("$M status | grep '^2 .* learner'").await;
+    sh.until("$M member promote 2").await;
+    sh.until("$M status | grep '^2 .* follower'").await;
 }
