@@ -282,7 +282,7 @@ impl Client {
 }
 
 /// Makes a lost leader an unknown outcome for changes of members. Their answer lists the members,
-/// and that read can fail after the change was applied.
+/// and on older servers that read can fail after the change was applied.
 fn doubted(mode: Mode, method: &str, status: Status) -> Status {
     let is_change = mode == Mode::Write && method.starts_with("Cluster/");
     let is_lost =

@@ -5,6 +5,7 @@
 
 use std::{
     ffi::OsString,
+    fs,
     future::{pending, poll_fn},
     io,
     os::unix::process::{CommandExt as _, ExitStatusExt as _},
@@ -192,6 +193,9 @@ struct Job {
     /// Whether the command has its own process group, so that signals reach its children too. On a
     /// terminal it has none, because only the foreground group may read there.
     has_group: bool,
+    /// The command and its known descendants, for lack of a group. They are remembered because the
+    /// end of a parent cuts the way to its children.
+    family: Vec<Pid>,
     exits: unix::Signal,
 }
 
@@ -216,7 +220,7 @@ impl Job {
             let what = format!("cannot run {}: {cause}", program.display());
             Error::failed(what, "name a program after --; for a line of shell, write sh -c '…'")
         })?;
-        Ok(Self { child, has_group, exits })
+        Ok(Self { family: vec![Pid::from_child(&child)], child, has_group, exits })
     }
 
     /// Waits for the command, passes signals on, and stops it if the lock is lost.
@@ -241,10 +245,9 @@ impl Job {
                 },
             }
         };
-        self.signal(Signal::TERM);
-        if timeout(grace, self.wait()).await.is_err() || self.has_group {
-            self.signal(Signal::KILL);
-        }
+        self.signal_all(Signal::TERM);
+        let _killed_otherwise = timeout(grace, self.wait()).await;
+        self.signal_all(Signal::KILL);
         self.wait().await?;
         let remedy = "the command was stopped, so check how far it got";
         Err(Error::new(Exit::Unknown, format!("the lock was lost: {cause}"), remedy))
@@ -260,8 +263,36 @@ impl Job {
         }
     }
 
+    /// Sends a signal to the command and to the processes that it has started.
+    fn signal_all(&mut self, signal: Signal) {
+        if self.has_group {
+            return self.signal(signal);
+        }
+        add_descendants(&mut self.family);
+        for pid in &self.family {
+            let _may_have_ended = kill_process(*pid, signal);
+        }
+    }
+
     fn signal(&self, signal: Signal) {
         let send = if self.has_group { kill_process_group } else { kill_process };
         let _may_have_ended = send(Pid::from_child(&self.child), signal);
+    }
+}
+
+/// Adds the descendants of these processes. Finds none without Linux's `/proc`.
+fn add_descendants(family: &mut Vec<Pid>) {
+    let pid = |text: &str| Pid::from_raw(text.trim().parse().ok()?);
+    let with_parent = |entry: fs::DirEntry| {
+        let child = pid(entry.file_name().to_str()?)?;
+        let status = fs::read(entry.path().join("status")).ok()?;
+        let status = String::from_utf8_lossy(&status);
+        Some((child, pid(status.lines().find_map(|line| line.strip_prefix("PPid:"))?)?))
+    };
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    let mut others: Vec<_> = entries.filter_map(with_parent).collect();
+    others.retain(|(child, _)| !family.contains(child));
+    while let Some(at) = others.iter().position(|(_, parent)| family.contains(parent)) {
+        family.push(others.swap_remove(at).0);
     }
 }

@@ -144,3 +144,36 @@ async fn a_terminal_is_asked_and_a_write_meanwhile_survives() {
     revert.ends(4);
     assert_eq!(sh.ok("$M get big/00130"), "theirs");
 }
+
+#[tokio::test]
+async fn ls_and_du_let_the_member_find_folders_and_sizes() {
+    let cluster = Cluster::start(1).await;
+    let sh = Shell::of(&cluster, &[1]);
+    let has_streamed = async || {
+        let metrics = cluster.http(1).expect(200, http::Method::GET, "/metrics", "").await.text();
+        let mut calls = metrics.lines().filter(|line| line.starts_with("grpc_server_started"));
+        calls.any(|line| line.contains("RangeStream") && !line.ends_with(" 0"))
+    };
+    sh.ok("$M put a/b value && $M ls && $M ls -lr && $M du");
+    assert!(!has_streamed().await, "the client has fetched the keys itself");
+    sh.ok("$M export");
+    assert!(has_streamed().await);
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn a_lost_lock_stops_the_children_of_a_command_on_a_terminal() {
+    if !is_installed("script", "a lock on a terminal") {
+        return;
+    }
+    let cluster = Cluster::start(1).await;
+    let sh = Shell::of(&cluster, &[1]);
+    let job = r#"sh -c 'trap "" TERM HUP; echo $$ >pid; echo held; exec sleep 100'; echo on"#;
+    std::fs::write(cluster.dir().join("job"), job).expect("write a script");
+    let inside = format!("cd '{}' &&", cluster.dir().display());
+    let mut lock = sh.start(&format!("{inside} exec script -qec '$M lock l -- sh job' /dev/null"));
+    lock.read_until("held");
+    sh.ok("$M del l/ --prefix");
+    lock.ends(5);
+    sh.until(&format!("{inside} test ! -e /proc/$(cat pid)/exe")).await;
+}
