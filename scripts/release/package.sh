@@ -51,7 +51,7 @@ archive() {
     install -D -m 644 -t "$share/metastore" deploy/systemd/*.env deploy/grafana/*.json \
         deploy/prometheus/*.rules.yml deploy/kubernetes/*.yaml
     install -D -m 644 -t "$doc" LICENSE README.md CHANGELOG.md CONTRIBUTING.md
-    install -D -m 644 -t "$doc/docs" docs/*.md
+    cp -R docs "$doc/"
     scripts/release/licenses.sh "$doc/licenses"
     chmod -R u=rwX,go=rX "$tree"
     pack 0 --create --directory "$work" "$name" | gzip --no-name -$level >"$made/$name.tar.gz"
