@@ -122,6 +122,8 @@ async fn reads_and_progress_go_on_until_the_first_member_has_finished_a_deletion
         // Reads that waited for the commit index would find nothing.
         assert!(leader.get(&key(0)).await.is_some());
         assert_eq!(client.get(key(0), None).await.expect("an answer").count(), 1);
+        let overview = leader.expect(200, Method::GET, "/-/cluster", "").await.json();
+        assert!(overview["members"][1]["lag"].as_u64() > Some(0), "{overview}");
         let options = WatchOptions::new().with_progress_notify();
         let mut watch = client.watch("idle", Some(options)).await.expect("a watch");
         for _ in 0..2 {

@@ -7,7 +7,7 @@ const METHODS: [&str; 12] = [
     "BREW",
 ];
 
-const PATHS: [&str; 40] = [
+const PATHS: [&str; 42] = [
     "/a",
     "/b",
     "/k/1",
@@ -35,6 +35,8 @@ const PATHS: [&str; 40] = [
     "/-/leader/1",
     "/-/leader/9",
     "/-/status",
+    "/-/cluster",
+    "/-/ui",
     "/-/hash",
     "/-/health",
     "/-/livez",
@@ -50,8 +52,12 @@ const PATHS: [&str; 40] = [
     "/v3/kv/range",
 ];
 
-const OPTIONS: [&str; 24] = [
+const OPTIONS: [&str; 28] = [
     "list",
+    "list&delimiter=/",
+    "list&delimiter=%ff",
+    "delimiter=",
+    "sizes",
     "watch",
     "prefix",
     "prev",

@@ -1,5 +1,7 @@
 //! Tests that requests read no more from the database than they need.
 
+use std::ops::ControlFlow;
+
 use bytes::Bytes;
 use tempfile::TempDir;
 
@@ -164,4 +166,28 @@ fn the_cost_of_reading_all_pages_is_linear() {
     for (fewer, more) in all_steps[0].into_iter().zip(all_steps[1]) {
         assert!(more < 3 * fewer, "{all_steps:?} steps");
     }
+}
+
+#[test]
+fn seeking_over_a_folder_costs_the_same_at_any_size() {
+    let [small, large] = [1_000, 4_000].map(|count| {
+        let dir = TempDir::new().unwrap();
+        let mut machine = machine(&dir);
+        let keys = (0..count).map(key).chain(["kz".into()]);
+        apply(&mut machine, keys.map(|key| put(&key, b"")).collect());
+        let past = machine.revision().cast_signed();
+        apply(&mut machine, vec![put(b"another", b"")]);
+        [0, past].map(|revision| {
+            let (request, mut seen) = (RangeRequest { revision, limit: 9, ..all() }, Vec::new());
+            let effort = effort_of(|| {
+                machine.view().stream_seeking(&request, &mut |pair| {
+                    seen.push(Bytes::copy_from_slice(pair.key));
+                    ControlFlow::Break((seen.len() == 1).then(|| "k1".into()))
+                })
+            });
+            assert_eq!(seen, [key(0), "kz".into()]);
+            effort.steps
+        })
+    });
+    assert_eq!(small, large);
 }
