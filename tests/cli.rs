@@ -1,11 +1,7 @@
 //! Command line of the built program: help, exit codes, and the one error line that a failed start
 //! prints to standard error.
 
-use std::{
-    fs,
-    path::{Path, PathBuf},
-    process::{Command, Output},
-};
+use std::process::{Command, Output};
 
 /// Runs the program in an empty directory. Of the `METASTORE_` environment variables, only the
 /// given ones are set.
