@@ -62,6 +62,21 @@ async function edit(value) {
   await click("Review changes");
 }
 
+/** Edits a new key and clicks Save. Returns the write, which is held back on its way. */
+async function holdSave(key) {
+  await put(key, "old");
+  await visit(`keys/${key}`);
+  await see("#detail h2", key);
+  await edit("new");
+  let hold;
+  const held = new Promise((resolve) => (hold = resolve));
+  await page.route(`${url}/${key}`, hold);
+  await click("Save");
+  const write = await held;
+  await page.route(`${url}/${key}`, (later) => later.continue());
+  return write;
+}
+
 /** Checks that the view fits 380 pixels. Takes its screenshots if they are wanted. */
 async function look(name) {
   const shoot = async (suffix, colorScheme) => {
@@ -148,6 +163,15 @@ async function putsOldVersionsBack() {
   await click("Put this version back");
   await confirm("Save");
   assert.equal(await get("config/database"), config(5));
+}
+
+async function showsAFailureAfterItsDialogWasClosed() {
+  const write = await holdSave("slow/failed");
+  await click("Close");
+  await write.abort();
+  await see("#problem", "The outcome is unknown");
+  await click("Review changes");
+  await confirm("Save");
 }
 
 async function keepsLeaseAndLineEnds() {
@@ -313,6 +337,7 @@ try {
     editsAfterShowingTheDifference,
     losesARace,
     putsOldVersionsBack,
+    showsAFailureAfterItsDialogWasClosed,
     keepsLeaseAndLineEnds,
     treatsOddKeysAndMarkupAsText,
     handlesALargeValue,

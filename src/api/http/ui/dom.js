@@ -21,18 +21,20 @@ const set = Object.assign;
 const link = (href, ...children) => set(el("a", ...children), { href });
 const keyHash = (key) => `#keys/${escapeKey(key)}`;
 const announce = (text) => fill($("announcement"), text);
+const problemBox = () => document.querySelector("dialog[open] [role=alert]") ?? $("problem");
 
 /** Returns a handler that runs `action` and shows its failure. */
 function guarded(action) {
   return async (event) => {
     if (event?.type === "submit") event.preventDefault();
-    const problem = document.querySelector("dialog[open] [role=alert]") ?? $("problem");
-    fill(problem);
+    const problem = fill(problemBox());
     try {
       await action(event);
     } catch (error) {
-      if (error.name !== "AbortError")
-        fill(problem, error.message).scrollIntoView({ block: "nearest" });
+      if (error.name === "AbortError") return;
+      // The user may have closed the dialog while the action ran.
+      const isShown = problem.isConnected && problem.closest("dialog")?.open !== false;
+      fill(isShown ? problem : problemBox(), error.message).scrollIntoView({ block: "nearest" });
     }
   };
 }
