@@ -174,6 +174,20 @@ async function showsAFailureAfterItsDialogWasClosed() {
   await confirm("Save");
 }
 
+async function keepsADraftWhenAnEarlierWriteEnds() {
+  const write = await holdSave("slow/late");
+  await click("Close");
+  page.once("dialog", (question) => question.accept());
+  await click("New key");
+  await role("textbox", "Key").fill("slow/draft");
+  await role("textbox", "Value").fill("typed meanwhile");
+  await write.continue();
+  await see("#announcement", "Saved slow/late");
+  await click("Review changes");
+  await confirm("Save");
+  assert.equal(await get("slow/draft"), "typed meanwhile");
+}
+
 async function keepsLeaseAndLineEnds() {
   const id = "9007199254740993";
   await post("-/leases", { id, ttl: 3600 });
@@ -338,6 +352,7 @@ try {
     losesARace,
     putsOldVersionsBack,
     showsAFailureAfterItsDialogWasClosed,
+    keepsADraftWhenAnEarlierWriteEnds,
     keepsLeaseAndLineEnds,
     treatsOddKeysAndMarkupAsText,
     handlesALargeValue,

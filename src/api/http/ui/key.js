@@ -191,7 +191,7 @@ function reviewWrite(key, current, bytes, { ttl, lostRace } = {}) {
   if (ttl) path += `?ttl=${ttl}`;
   // A plain PUT would detach the key from its lease.
   else if (bytes && current?.lease) path += `?lease=${current.lease}`;
-  const write = async () => {
+  const write = async ({ target }) => {
     const response = await request(path, {
       method,
       headers: { [header]: tag },
@@ -202,8 +202,10 @@ function reviewWrite(key, current, bytes, { ttl, lostRace } = {}) {
       const theirs = await readKey(key);
       if (theirs || bytes) return reviewWrite(key, theirs, bytes, { ttl, lostRace: true });
     }
-    $("dialog").close();
     announce(`${bytes ? "Saved" : "Deleted"} ${showKey(key)}`);
+    // A user who has closed the dialog may be typing something else by now.
+    if (!target.isConnected) return refresh();
+    $("dialog").close();
     hasDraft = false;
     history.replaceState(null, "", keyHash(key) + (bytes ? "" : `@${current.revision}`));
     guarded(refresh)();
