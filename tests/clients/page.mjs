@@ -188,6 +188,16 @@ async function keepsADraftWhenAnEarlierWriteEnds() {
   assert.equal(await get("slow/draft"), "typed meanwhile");
 }
 
+async function recognizesItsValueAfterALostAnswer() {
+  const write = await holdSave("slow/unanswered");
+  await write.fetch();
+  await write.abort();
+  await see("#dialog", "The outcome is unknown");
+  await click("Save");
+  await see("#dialog h2", "already has your value");
+  await confirm("Save anyway");
+}
+
 async function keepsLeaseAndLineEnds() {
   const id = "9007199254740993";
   await post("-/leases", { id, ttl: 3600 });
@@ -353,6 +363,7 @@ try {
     putsOldVersionsBack,
     showsAFailureAfterItsDialogWasClosed,
     keepsADraftWhenAnEarlierWriteEnds,
+    recognizesItsValueAfterALostAnswer,
     keepsLeaseAndLineEnds,
     treatsOddKeysAndMarkupAsText,
     handlesALargeValue,

@@ -214,8 +214,13 @@ function reviewWrite(key, current, bytes, { ttl, lostRace } = {}) {
   const breaksJson = bytes && isJson(decode(before)) && !isJson(decode(after));
   const body = bytes ? ["--data-binary", "@value.bin"] : [];
   const verb = bytes ? "Save" : "Delete";
+  // A write whose answer was lost conflicts with itself when it is sent again.
+  const conflict =
+    current && bytes && areEqual(before, after)
+      ? `${showKey(key)} already has your value`
+      : `Somebody else changed ${showKey(key)}`;
   openDialog(
-    lostRace ? `Somebody else changed ${showKey(key)}` : `${verb} ${showKey(key)}?`,
+    lostRace ? conflict : `${verb} ${showKey(key)}?`,
     [
       lostRace && bothVersions(current, bytes),
       breaksJson && el("p.notice.warn", "The present value is JSON, and the new one is not."),
@@ -233,7 +238,7 @@ function bothVersions(theirs, bytes) {
     });
   return el(
     "div.stack",
-    el("p.notice.warn", "Your change was not written."),
+    el("p.notice.warn", "This attempt wrote nothing."),
     el("div.grid", side("Their version", theirs?.bytes), side("Your version", bytes)),
     el("h3", "From theirs to yours"),
   );

@@ -108,6 +108,7 @@ function commonEnds(a, b) {
   return [head, tail];
 }
 
+const areEqual = (a, b) => a.length === b.length && commonEnds(a, b)[0] === a.length;
 const marked = (mark, lines) => lines.map((line) => [mark, line]);
 
 /** Returns the difference between two lists of lines as [mark, line], with the marks of diff -u. */
