@@ -23,8 +23,11 @@ page.on(
 );
 page.on("request", (sent) => new URL(sent.url()).origin === url || faults.push(sent.url()));
 
+/** Headers of the test's own requests. They hold root's token once users are turned on. */
+const headers = {};
+
 async function send(method, path, body) {
-  const response = await fetch(`${url}/${path}`, { method, body });
+  const response = await fetch(`${url}/${path}`, { method, body, headers });
   const bytes = Buffer.from(await response.arrayBuffer());
   assert(response.ok, `${method} ${path}: ${bytes.subarray(0, 200)}`);
   return bytes;
@@ -303,6 +306,12 @@ async function staysSmallUnderAFloodOfChanges() {
   assert.equal(await page.locator("#events tr").count(), 100);
 }
 
+async function signIn(password) {
+  await role("textbox", "User").fill("ada");
+  await page.getByLabel("Password").fill(password);
+  await page.keyboard.press("Enter");
+}
+
 async function signsInAndShowsPermissions() {
   const grant = (permType, folder) => ({
     name: "app",
@@ -316,13 +325,10 @@ async function signsInAndShowsPermissions() {
     await post("v3/auth/user/grant", { user, role });
   }
   await post("v3/auth/enable", {});
+  const root = await post("v3/auth/authenticate", { name: "root", password: "secret" });
+  headers.Authorization = `Bearer ${JSON.parse(root).token}`;
   await visit("keys/config/database");
   await page.reload();
-  const signIn = async (password) => {
-    await role("textbox", "User").fill("ada");
-    await page.getByLabel("Password").fill(password);
-    await page.keyboard.press("Enter");
-  };
   await signIn("wrong");
   await see("#login-problem", "invalid user ID or password");
   await signIn("secret");
@@ -339,6 +345,18 @@ async function signsInAndShowsPermissions() {
   await click("Sign out");
   await signIn("secret");
   await see("#detail pre", "by ada");
+}
+
+async function resumesAfterSigningInAgain() {
+  await role("link", "Live").click();
+  await see("#live-state", "Watching");
+  await click("Pause");
+  await put("config/paused", "while signed out");
+  // Setting the password ends the user's tokens.
+  await post("v3/auth/user/changepw", { name: "ada", password: "secret" });
+  await click("Resume");
+  await signIn("secret");
+  await see("#events tr", "while signed out");
 }
 
 async function showsDeadMembers() {
@@ -370,6 +388,7 @@ try {
     watchesChanges,
     staysSmallUnderAFloodOfChanges,
     signsInAndShowsPermissions,
+    resumesAfterSigningInAgain,
     showsDeadMembers,
   ]) {
     const start = Date.now();

@@ -36,6 +36,7 @@ function refresh() {
 
 $("login-form").onsubmit = async (event) => {
   event.preventDefault();
+  const previousUser = session.user;
   try {
     await signIn($("user").value.trim(), $("password").value);
   } catch (error) {
@@ -45,8 +46,11 @@ $("login-form").onsubmit = async (event) => {
   fill($("login-problem"));
   $("login").close();
   $("new-key").hidden = session.grants?.every((grant) => !grant.writes) ?? false;
-  $("live-prefix").value ||= showKey(readable().prefixes[0] ?? "");
-  resetLive();
+  // A token may expire during a pause. Its user's watch then resumes where it stopped.
+  if (session.user !== previousUser) {
+    $("live-prefix").value ||= showKey(readable().prefixes[0] ?? "");
+    resetLive();
+  }
   guarded(refresh)();
 };
 
