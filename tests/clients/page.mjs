@@ -359,6 +359,18 @@ async function resumesAfterSigningInAgain() {
   await see("#events tr", "while signed out");
 }
 
+async function listsAPrefixWithinAPermittedRange() {
+  const perm = { permType: "READ", key: btoa("m"), range_end: btoa("p") };
+  await put("nodes/1", "up");
+  await post("v3/auth/role/grant", { name: "app", perm });
+  await visit("keys");
+  await page.reload();
+  await signIn("secret");
+  await see("#tree", "jobs/");
+  await role("searchbox", "Find a key").fill("nodes/");
+  await see("#tree a", "nodes/1");
+}
+
 async function showsDeadMembers() {
   await role("link", "Cluster").click();
   await see("#health", "Healthy");
@@ -389,6 +401,7 @@ try {
     staysSmallUnderAFloodOfChanges,
     signsInAndShowsPermissions,
     resumesAfterSigningInAgain,
+    listsAPrefixWithinAPermittedRange,
     showsDeadMembers,
   ]) {
     const start = Date.now();

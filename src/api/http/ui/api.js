@@ -122,6 +122,13 @@ function mayWrite(key) {
   return session.grants?.some((grant) => grant.writes && covers(grant)) ?? true;
 }
 
+/** Returns whether one permission lets the user read all keys with a prefix. */
+function mayList(prefix) {
+  const covers = ({ first, end }) =>
+    (prefix || "\0") >= first && (end === "\0" || (prefix < end && !end.startsWith(prefix)));
+  return session.grants?.some((grant) => grant.reads && covers(grant)) ?? true;
+}
+
 /** Returns the outermost prefixes that the user may list, and the readable single keys outside them. */
 function readable() {
   if (!session.grants) return { prefixes: [""], keys: [] };

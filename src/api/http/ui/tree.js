@@ -13,7 +13,7 @@ const typedKey = () => toKey($("search").value.trim());
 async function showTree() {
   const [signal, typed, list] = [nextTreeSignal(), typedKey(), el("ul")];
   const { prefixes, keys } = readable();
-  if (prefixes.some((prefix) => typed.startsWith(prefix))) {
+  if (mayList(typed)) {
     await loadLevel(list, { prefix: typed, hidden: 0, signal });
   } else {
     const matching = (all) => all.filter((key) => key.startsWith(typed));
