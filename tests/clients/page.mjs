@@ -247,6 +247,11 @@ async function treatsOddKeysAndMarkupAsText() {
   await other.close();
 }
 
+async function quotesKeysInCurlCommands() {
+  await visit(`keys/${encodeURIComponent("a'$b `c`;{d}\n")}`);
+  await see("#curl", `curl '${url}/a%27%24b%20%60c%60%3B%7Bd%7D%0A'`);
+}
+
 async function handlesALargeValue() {
   const buffer = Buffer.alloc(1.5 * 2 ** 20, "0123456789abcde\n");
   await put("large", buffer);
@@ -371,6 +376,17 @@ async function listsAPrefixWithinAPermittedRange() {
   await see("#tree a", "nodes/1");
 }
 
+async function showsAnAlarm() {
+  const alarm = { memberID: members[1].id, alarm: "NOSPACE" };
+  await role("link", "Cluster").click();
+  await post("v3/maintenance/alarm", { ...alarm, action: "ACTIVATE" });
+  await see("#health", "Alarm: 3 of 3");
+  await role("article", `Member ${members[1].id}`).getByText("nospace").waitFor();
+  const alarms = JSON.parse(await get("-/cluster")).members.map((member) => member.alarms);
+  assert.deepEqual(alarms, [[], ["nospace"], []]);
+  await post("v3/maintenance/alarm", { ...alarm, action: "DEACTIVATE" });
+}
+
 async function showsDeadMembers() {
   await role("link", "Cluster").click();
   await see("#health", "Healthy");
@@ -396,12 +412,14 @@ try {
     recognizesItsValueAfterALostAnswer,
     keepsLeaseAndLineEnds,
     treatsOddKeysAndMarkupAsText,
+    quotesKeysInCurlCommands,
     handlesALargeValue,
     watchesChanges,
     staysSmallUnderAFloodOfChanges,
     signsInAndShowsPermissions,
     resumesAfterSigningInAgain,
     listsAPrefixWithinAPermittedRange,
+    showsAnAlarm,
     showsDeadMembers,
   ]) {
     const start = Date.now();
