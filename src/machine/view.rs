@@ -17,7 +17,7 @@ use super::{
         kv_ref::PairRef,
         large_values::{self, Pointer, ValueResolver, is_pointer},
         page_counts::PageCounts,
-        read_view::ReadView,
+        read_view::{Keys, ReadView},
         seqlock::{OptimisticRead, SeqLock},
     },
     txn,
@@ -199,6 +199,7 @@ impl<E: Engine> View<E> {
 
     /// Like [`View::stream`], but `take` may skip keys: if it breaks with a later key, the stream
     /// seeks to that key, in the same snapshot. If it breaks without one, the stream ends.
+    /// The limit and the filters of the request do not apply; `keys_only` only saves reads.
     ///
     /// # Errors
     /// As [`View::range`].
@@ -208,13 +209,9 @@ impl<E: Engine> View<E> {
         take: &mut dyn FnMut(PairRef<'_>) -> ControlFlow<Option<Bytes>>,
     ) -> Ruled<()> {
         self.read(request.revision, |moment| {
-            let mut next = Some(request.key.clone());
-            while let Some(key) = next.take() {
-                let rest = RangeRequest { key, ..request.clone() };
-                range::stream(moment, &rest, &self.counts, &mut |pair| {
-                    take(pair).map_break(|key| next = key).is_continue()
-                })?;
-            }
+            let keys = Keys::new(&request.key, &request.range_end);
+            let at = moment.at(request.revision)?;
+            at.visit_seeking(&keys, |_| !request.keys_only, &mut *take)?;
             Ok(())
         })
     }

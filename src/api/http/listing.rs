@@ -116,7 +116,6 @@ impl Listing {
         RangeRequest {
             key: self.from.clone().map_or_else(|| first.clone(), |from| from.max(first.clone())),
             range_end,
-            limit: self.limit.map_or(0, |limit| limit + 1),
             revision,
             keys_only: self.keys_only && !self.sizes,
             ..RangeRequest::default()
@@ -502,7 +501,7 @@ mod tests {
         let everything = listing(b"", "list&from=&limit=5&keys_only").expect("well-formed");
         let request = everything.request(7);
         assert_eq!((&request.key[..], &request.range_end[..]), (&b"\0"[..], &b"\0"[..]));
-        assert_eq!((request.limit, request.keys_only), (6, true));
+        assert!(request.keys_only);
     }
 
     #[test]

@@ -3,7 +3,7 @@
 //! Most keys have not changed since that revision. Their newest record tells so without its value,
 //! which may be large and stored elsewhere. So the value is read only if it is needed.
 
-use std::{cmp::Ordering, iter};
+use std::{cmp::Ordering, iter, ops::Bound};
 
 use bytes::Bytes;
 
@@ -90,9 +90,29 @@ pub(in crate::machine) fn known<R: Reader>(
     reader: &R,
     range: KeyBounds,
 ) -> impl Iterator<Item = Result<(Bytes, Last), Fatal>> {
+    known_seeking(reader, range, || None)
+}
+
+/// Like [`known`], but skips ahead whenever `target` returns a key. Only a scan that is behind that
+/// key begins anew: the other would step over the same removed rows again at every seek.
+pub(super) fn known_seeking<R: Reader>(
+    reader: &R,
+    range: KeyBounds,
+    target: impl Fn() -> Option<Bytes>,
+) -> impl Iterator<Item = Result<(Bytes, Last), Fatal>> {
+    let upper = range.1.clone();
     let mut living = reader.scan_stored(Family::Current, range.clone()).peekable();
     let mut deleted = reader.scan(Family::Deleted, range).peekable();
     iter::from_fn(move || {
+        if let Some(target) = target() {
+            let rest = (Bound::Included(target.clone()), upper.clone());
+            if matches!(living.peek(), Some(Ok((key, _))) if *key < target) {
+                living = reader.scan_stored(Family::Current, rest.clone()).peekable();
+            }
+            if matches!(deleted.peek(), Some(Ok((key, _))) if *key < target) {
+                deleted = reader.scan(Family::Deleted, rest).peekable();
+            }
+        }
         let order = match (living.peek(), deleted.peek()) {
             (Some(Err(_)), _) | (_, None) => Ordering::Less,
             (_, Some(Err(_))) | (None, Some(_)) => Ordering::Greater,

@@ -1,6 +1,7 @@
 //! Read view: the keys of a store at one revision.
 
 use std::{
+    cell::Cell,
     iter,
     ops::{Bound, ControlFlow},
 };
@@ -145,7 +146,8 @@ impl<'a, R: Reader> RevisionReader<'a, R> {
             Keys::Range(range) => range.clone(),
         };
         if let Some(revision) = self.past {
-            return self.visit_past(range, revision, &wants, &mut show);
+            let known = keys_at_revision::known(self.reader, range);
+            return self.visit_past(known, revision, &wants, &mut show);
         }
         let mut end = Ok(None);
         self.reader.visit_stored(Family::Current, range, &mut |key, row| {
@@ -159,15 +161,39 @@ impl<'a, R: Reader> RevisionReader<'a, R> {
         end
     }
 
+    /// Like [`RevisionReader::visit`], but continues at the later key with which `show` breaks.
+    pub fn visit_seeking(
+        &self,
+        keys: &Keys,
+        wants: impl Fn(&PairRef<'_>) -> bool,
+        mut show: impl FnMut(PairRef<'_>) -> ControlFlow<Option<Bytes>>,
+    ) -> Result<(), Fatal> {
+        let Keys::Range(range) = keys else { return self.visit(keys, wants, show).map(drop) };
+        let Some(revision) = self.past else {
+            let mut rest = keys.clone();
+            while let Some(key) = self.visit(&rest, &wants, &mut show)?.flatten() {
+                rest = Keys::Range((Bound::Included(key), range.1.clone()));
+            }
+            return Ok(());
+        };
+        let target = Cell::new(None::<Bytes>);
+        let mut known =
+            keys_at_revision::known_seeking(self.reader, range.clone(), || target.take());
+        while let Some(key) = self.visit_past(&mut known, revision, &wants, &mut show)?.flatten() {
+            target.set(Some(key));
+        }
+        Ok(())
+    }
+
     /// Like [`RevisionReader::visit`], at a past revision.
     fn visit_past<B>(
         &self,
-        range: KeyBounds,
+        known: impl Iterator<Item = Result<(Bytes, Last), Fatal>>,
         revision: u64,
         wants: &impl Fn(&PairRef<'_>) -> bool,
         show: &mut impl FnMut(PairRef<'_>) -> ControlFlow<B>,
     ) -> Result<Option<B>, Fatal> {
-        for found in keys_at_revision::known(self.reader, range) {
+        for found in known {
             let (key, last) = found?;
             let shown = match last.at(self.reader, &key, revision)? {
                 Some(State::Unchanged(row)) => self.show_row(&key, &row, wants, show)?,

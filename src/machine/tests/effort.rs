@@ -191,3 +191,29 @@ fn seeking_over_a_folder_costs_the_same_at_any_size() {
     });
     assert_eq!(small, large);
 }
+
+#[test]
+fn seeking_in_the_past_steps_over_removed_rows_only_once() {
+    let dir = TempDir::new().unwrap();
+    let mut machine = machine(&dir);
+    let puts = || (0..1_000).map(|number| put(&key(number), b"")).collect();
+    apply(&mut machine, puts());
+    let before = machine.revision().cast_signed();
+    let check = |machine: &StateMachine<RocksEngine>| {
+        let (request, mut seen) = (RangeRequest { revision: before, ..all() }, 0);
+        let effort = effort_of(|| {
+            machine.view().stream_seeking(&request, &mut |pair| {
+                assert_eq!(pair.key, &key(10 * seen)[..]);
+                seen += 1;
+                ControlFlow::Break(Some(key(10 * seen)))
+            })
+        });
+        assert_eq!(seen, 100);
+        assert!(effort.removed_rows < 5_000, "{effort:?}");
+    };
+    // Deleting removes rows from `current`; writing again removes them from `deleted`.
+    apply(&mut machine, (0..1_000).map(|number| delete(&key(number))).collect());
+    check(&machine);
+    apply(&mut machine, puts());
+    check(&machine);
+}

@@ -12,6 +12,8 @@ use super::*;
 pub struct Effort {
     /// Steps of iterators from one row to the next.
     pub steps: u64,
+    /// Removed rows that iterators have passed over.
+    pub removed_rows: u64,
     /// Values read from blob files.
     pub values_apart: u64,
     /// Bytes of the values that were looked up by their keys.
@@ -36,6 +38,7 @@ pub fn effort_of<T>(read: impl FnOnce() -> T) -> Effort {
     set_perf_stats(PerfStatsLevel::Disable);
     Effort {
         steps: counter("iter_next_count"),
+        removed_rows: counter("internal_delete_skipped_count"),
         values_apart: counter("blob_read_count"),
         bytes_got,
     }
