@@ -16,6 +16,8 @@ const LONG_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct Failure {
     /// Whether the request may have taken effect.
     pub is_unknown: bool,
+    /// Whether the store asks for a user, so that a retry is futile.
+    pub needs_user: bool,
     message: String,
 }
 
@@ -28,7 +30,7 @@ impl fmt::Display for Failure {
 impl From<reqwest::Error> for Failure {
     fn from(error: reqwest::Error) -> Self {
         let message = if error.is_connect() { "connection refused" } else { "no answer" };
-        Self { is_unknown: !error.is_connect(), message: message.to_owned() }
+        Self { is_unknown: !error.is_connect(), needs_user: false, message: message.to_owned() }
     }
 }
 
@@ -72,5 +74,5 @@ async fn send(request: RequestBuilder) -> Result<Bytes, Failure> {
     let message = body["error"]["message"].as_str().unwrap_or(status.as_str()).to_owned();
     let is_unknown =
         matches!(status, StatusCode::GATEWAY_TIMEOUT | StatusCode::INTERNAL_SERVER_ERROR);
-    Err(Failure { is_unknown, message })
+    Err(Failure { is_unknown, needs_user: status == StatusCode::UNAUTHORIZED, message })
 }

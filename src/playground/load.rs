@@ -161,7 +161,7 @@ impl Load {
         let (mut urls, mut progress) = (urls.iter().cycle(), Instant::now());
         while let (Some(path), Some(url)) = (&next, urls.next()) {
             let page = match self.http.get(format!("{url}{path}")).await {
-                Err(_) if progress.elapsed() < PATIENCE => {
+                Err(failure) if !failure.needs_user && progress.elapsed() < PATIENCE => {
                     sleep(POLL).await;
                     continue;
                 }
@@ -193,5 +193,28 @@ async fn write(http: Http, prefix: String, state: Arc<Mutex<State>>) {
         let failure = http.put(format!("{url}/{prefix}{number}"), number.to_string()).await.err();
         failures += usize::from(failure.is_some());
         state.lock().record(number, failure);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::{Router, http::StatusCode};
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn the_count_is_not_retried_when_the_store_asks_for_a_user() {
+        let mut urls = Vec::new();
+        // A retry would reach the second server, and succeed.
+        for status in [StatusCode::UNAUTHORIZED, StatusCode::OK] {
+            let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+            urls.push(format!("http://{}", listener.local_addr().expect("an address")));
+            let router: Router = Router::new().fallback(move || async move { status });
+            tokio::spawn(async move { axum::serve(listener, router).await });
+        }
+        let load = Load::start(Http::new().expect("a client"));
+        let outcome = load.strike_present(&urls, &mut BTreeSet::new()).await;
+        assert!(outcome.is_err_and(|failure| failure.needs_user));
     }
 }
