@@ -512,7 +512,7 @@ impl<E: Engine> Replica<E> {
         self.applied = position;
         self.applying.applied(position.index, self.now);
         self.node.advance_apply_to(position.index);
-        // Nobody will ask for entries that this member has applied and that all members have.
+        // Entries are not read again once this member has applied them and all members have them.
         let needed = position.index.min(self.held_by_all());
         self.node.mut_store().evict_before(needed);
         self.release_reads(effects);

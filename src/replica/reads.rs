@@ -172,6 +172,7 @@ impl<E: Engine> Replica<E> {
     /// Begins a ReadIndex round for the queued reads, and answers the reads that can be served.
     ///
     /// Invariant: commit index at a read's arrival <= index of its round <= `applied` at its answer.
+    /// Only a poll may answer a read before that index is applied; see `early_reads`.
     pub(super) fn begin_reads(&mut self, effects: &mut Vec<Effect>) {
         let raft = &self.node.raft;
         // Without a leader, or before the leader has committed an entry of its term, raft drops a
