@@ -192,6 +192,9 @@ def large_values(scale):
         member.empty_caches()
         yield "count after a compaction, MiB read", increase(
             member.read_mib, lambda: member.call("kv/range", **ALL, count_only=True))
+        for turn in "first", "second":
+            yield f"{turn} keys-only list after that and a restart, MiB read", increase(
+                member.read_mib, lambda: member.call("kv/range", **ALL, keys_only=True))
     with cluster(1, "--snapshot-count=90") as member:
         member.fill(1000, scale * (16 << 10), at_once=10)
         member.call("kv/deleterange", **ALL)

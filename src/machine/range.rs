@@ -24,7 +24,7 @@ use crate::{
         },
         mvccpb::KeyValue,
     },
-    storage::Reader,
+    storage::{Reader, Values},
 };
 
 /// Executes a Range request. The pairs of the response take at most `max_bytes`, and their size is
@@ -34,7 +34,7 @@ pub(super) fn range<R: Reader>(
     request: &RangeRequest,
     max_bytes: &mut u64,
 ) -> Stopped<RangeResponse> {
-    let at = moment.at(request.revision)?;
+    let at = moment.at(request.revision)?.with_values(values_of(request));
     let keys = Keys::new(&request.key, &request.range_end);
     let mut response = RangeResponse {
         header: Some(header(moment.revision)),
@@ -111,7 +111,7 @@ pub(super) fn stream<R: Reader>(
     counts: &PageCounts,
     take: &mut dyn FnMut(PairRef<'_>) -> bool,
 ) -> Stopped<Streamed> {
-    let at = moment.at(request.revision)?;
+    let at = moment.at(request.revision)?.with_values(values_of(request));
     let keys = Keys::new(&request.key, &request.range_end);
     let mut streamed = Streamed { revision: moment.revision, count: 0, more: false };
     if request.count_only {
@@ -203,6 +203,13 @@ fn select<R: Reader>(
 /// Returns the limit of a request; without a limit, the maximum.
 fn limit(request: &RangeRequest) -> u64 {
     u64::try_from(request.limit).ok().filter(|&limit| limit != 0).unwrap_or(u64::MAX)
+}
+
+/// Returns whether a request needs the values of most keys that it passes.
+pub(super) fn values_of(request: &RangeRequest) -> Values {
+    let selects = has_filters(request) || request.limit > 0 && !is_in_key_order(request);
+    let needs_few = (request.keys_only || selects) && request.sort_target() != SortTarget::Value;
+    if needs_few { Values::Left } else { Values::Read }
 }
 
 fn has_filters(request: &RangeRequest) -> bool {

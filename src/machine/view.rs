@@ -19,6 +19,7 @@ use super::{
         page_counts::PageCounts,
         read_view::{Keys, ReadView},
         seqlock::{OptimisticRead, SeqLock},
+        snapshot_reader::SnapshotReader,
     },
     txn,
     writes::Writes,
@@ -210,7 +211,7 @@ impl<E: Engine> View<E> {
     ) -> Ruled<()> {
         self.read(request.revision, |moment| {
             let keys = Keys::new(&request.key, &request.range_end);
-            let at = moment.at(request.revision)?;
+            let at = moment.at(request.revision)?.with_values(range::values_of(request));
             at.visit_seeking(&keys, |_| !request.keys_only, &mut *take)?;
             Ok(())
         })
@@ -440,7 +441,7 @@ impl<E: Engine> View<E> {
     fn read<T>(
         &self,
         oldest: i64,
-        read: impl FnOnce(&ReadView<'_, ValueResolver<E::Frozen<'_>>>) -> Stopped<T>,
+        read: impl FnOnce(&ReadView<'_, SnapshotReader<'_, E>>) -> Stopped<T>,
     ) -> Ruled<T> {
         // The floor must be held before the snapshot is taken, because garbage collection removes
         // history from snapshots too.
@@ -449,8 +450,8 @@ impl<E: Engine> View<E> {
             Some(oldest) => self.engine().floor().keep(oldest),
             None => self.keep_pointed(),
         };
-        let frozen = self.freeze();
-        let moment = ReadView::stored(&frozen)?;
+        let snapshot = SnapshotReader::new(&self.store, &self.epoch)?;
+        let moment = snapshot.view();
         if !moment.is_deleting {
             return ruled(read(&moment));
         }
@@ -458,8 +459,8 @@ impl<E: Engine> View<E> {
         // that revision on must be held too, and then another snapshot is needed. It may be from
         // after the deletion.
         let _kept = self.engine().floor().keep(moment.revision);
-        let frozen = self.freeze();
-        ruled(read(&ReadView::stored(&frozen)?))
+        let snapshot = SnapshotReader::new(&self.store, &self.epoch)?;
+        ruled(read(&snapshot.view()))
     }
 }
 

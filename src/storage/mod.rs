@@ -151,6 +151,15 @@ pub type Show<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>;
 /// Lower and upper bound of a scan.
 pub type KeyBounds = (Bound<Bytes>, Bound<Bytes>);
 
+/// Whether a scan reads the values that lie in blob files.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Values {
+    /// Reads them along with their keys, which is cheapest if most are needed.
+    Read,
+    /// May leave them unread.
+    Left,
+}
+
 /// Converts a range to its first key and its exclusive end, which is `None` if the range is open
 /// above.
 fn half_open((lower, upper): KeyBounds) -> (Bytes, Option<Bytes>) {
@@ -240,6 +249,7 @@ pub trait Reader {
         &self,
         family: Family,
         range: KeyBounds,
+        _values: Values,
     ) -> Box<dyn Iterator<Item = Result<Pair, Fatal>> + Send + '_> {
         self.scan(family, range)
     }
@@ -248,7 +258,13 @@ pub trait Reader {
     ///
     /// # Errors
     /// As [`Reader::visit`].
-    fn visit_stored(&self, family: Family, range: KeyBounds, show: Show<'_>) -> Result<(), Fatal> {
+    fn visit_stored(
+        &self,
+        family: Family,
+        range: KeyBounds,
+        _values: Values,
+        show: Show<'_>,
+    ) -> Result<(), Fatal> {
         self.visit(family, range, show)
     }
 

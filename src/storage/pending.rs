@@ -4,7 +4,7 @@ use std::{cmp::Ordering, collections::BTreeMap, iter, iter::Peekable, ops::Bound
 
 use bytes::Bytes;
 
-use super::{Batch, BatchOp, Family, KeyBounds, Pair, Reader, Show, half_open, show_all};
+use super::{Batch, BatchOp, Family, KeyBounds, Pair, Reader, Show, Values, half_open, show_all};
 use crate::error::Fatal;
 
 /// Uncommitted batch over a reader. Reads return what the reader will return once the batch is
@@ -157,12 +157,19 @@ impl<R: Reader> Reader for Pending<'_, R> {
         &self,
         family: Family,
         range: KeyBounds,
+        values: Values,
     ) -> Box<dyn Iterator<Item = Result<Pair, Fatal>> + Send + '_> {
-        self.over(family, range.clone(), self.base.scan_stored(family, range))
+        self.over(family, range.clone(), self.base.scan_stored(family, range, values))
     }
 
-    fn visit_stored(&self, family: Family, range: KeyBounds, show: Show<'_>) -> Result<(), Fatal> {
-        show_all(self.scan_stored(family, range), show)
+    fn visit_stored(
+        &self,
+        family: Family,
+        range: KeyBounds,
+        values: Values,
+        show: Show<'_>,
+    ) -> Result<(), Fatal> {
+        show_all(self.scan_stored(family, range, values), show)
     }
 
     /// Values in the batch are never references, so the reader below can resolve every row.
@@ -172,7 +179,8 @@ impl<R: Reader> Reader for Pending<'_, R> {
 
     fn count(&self, family: Family, range: KeyBounds) -> Result<u64, Fatal> {
         if self.overlays.contains_key(&family) {
-            self.scan_stored(family, range).try_fold(0, |count, pair| pair.map(|_| count + 1))
+            self.scan_stored(family, range, Values::Left)
+                .try_fold(0, |count, pair| pair.map(|_| count + 1))
         } else {
             self.base.count(family, range)
         }

@@ -36,14 +36,14 @@ use rocksdb::{
 
 use super::{
     Batch, BatchOp, Engine, Family, Floor, KeyBounds, Pair, RAFT_FAMILIES, Reader, STATE_FAMILIES,
-    Show, keys, removal,
+    Show, Values, keys, removal,
 };
 use crate::error::Fatal;
 use directory::{fatal, refuse_without_manifest, wal_bytes};
 use lookup_pool::LookupPool;
 use merging::CompactionPolicy;
 use options::{database_options, family_options, late_options, look_up_options};
-use rows::{Pairs, Rows, Snapshot, Values};
+use rows::{Pairs, Rows, Snapshot};
 use wal_prealloc::Room;
 
 pub use directory::{create_directory, sync_directory, unshared_bytes};
@@ -344,8 +344,9 @@ impl RocksEngine {
         family: Family,
         range: KeyBounds,
         snapshot: Option<&'a Snapshot<'a>>,
+        values: Values,
     ) -> Box<dyn Iterator<Item = Result<Pair, Fatal>> + Send + 'a> {
-        let pairs = Pairs::new(self.rows(family, range, snapshot, Values::Read));
+        let pairs = Pairs::new(self.rows(family, range, snapshot, values));
         Box::new(pairs.map(|pair| pair.map_err(|cause| self.fatal("read", &cause))))
     }
 
@@ -421,7 +422,7 @@ impl Reader for RocksEngine {
         family: Family,
         range: KeyBounds,
     ) -> Box<dyn Iterator<Item = Result<Pair, Fatal>> + Send + '_> {
-        self.pairs(family, range, None)
+        self.pairs(family, range, None, Values::Read)
     }
 
     fn count(&self, family: Family, range: KeyBounds) -> Result<u64, Fatal> {
@@ -526,16 +527,40 @@ impl Reader for RocksFrozen<'_> {
         family: Family,
         range: KeyBounds,
     ) -> Box<dyn Iterator<Item = Result<Pair, Fatal>> + Send + '_> {
-        self.engine.pairs(family, range, Some(&self.snapshot))
+        self.scan_stored(family, range, Values::Read)
     }
 
     fn visit(&self, family: Family, range: KeyBounds, show: Show<'_>) -> Result<(), Fatal> {
-        let rows = self.engine.rows(family, range, Some(&self.snapshot), Values::Read);
+        self.visit_stored(family, range, Values::Read, show)
+    }
+
+    /// Returns an empty row for a value that is left unread.
+    fn scan_stored(
+        &self,
+        family: Family,
+        range: KeyBounds,
+        values: Values,
+    ) -> Box<dyn Iterator<Item = Result<Pair, Fatal>> + Send + '_> {
+        self.engine.pairs(family, range, Some(&self.snapshot), values)
+    }
+
+    fn visit_stored(
+        &self,
+        family: Family,
+        range: KeyBounds,
+        values: Values,
+        show: Show<'_>,
+    ) -> Result<(), Fatal> {
+        let rows = self.engine.rows(family, range, Some(&self.snapshot), values);
         self.engine.walk(family, rows, |rows| match rows.row() {
             Some((key, value)) => show(key, value),
             None => ControlFlow::Break(()),
         })?;
         Ok(())
+    }
+
+    fn resolve(&self, family: Family, key: &[u8], row: Bytes) -> Result<Bytes, Fatal> {
+        if row.is_empty() { Ok(self.get(family, key)?.unwrap_or(row)) } else { Ok(row) }
     }
 
     fn count(&self, family: Family, range: KeyBounds) -> Result<u64, Fatal> {

@@ -17,7 +17,7 @@ use crate::{
     error::Fatal,
     machine::writes::Remembers,
     proto::KeyRecord,
-    storage::{Batch, BatchOp, Engine, Family, KeyBounds, Pair, Reader},
+    storage::{Batch, BatchOp, Engine, Family, KeyBounds, Pair, Reader, Values},
 };
 
 /// Number of keys that one batched lookup reads. It is small because their records may be large.
@@ -60,6 +60,12 @@ impl<E: Engine> RecordCache<E> {
     /// Returns whether a lookup of a key's record is likely to wait for the disk.
     pub fn look_up_waits(&self, key: &[u8]) -> bool {
         self.engine().look_ups_wait() && !self.records.knows(key)
+    }
+
+    /// Returns the newest record of a key with an empty value, if the metadata is cached. It may be
+    /// that of a batch that is not written yet.
+    pub fn numbers(&self, key: &[u8]) -> Option<KeyRecord> {
+        self.records.numbers(key)
     }
 
     /// Writes a batch like [`Engine::write`], and updates the cache. Nobody else may write to the
@@ -210,8 +216,9 @@ impl<E: Engine> Reader for Prefetched<'_, E> {
         &self,
         family: Family,
         range: KeyBounds,
+        values: Values,
     ) -> Box<dyn Iterator<Item = Result<Pair, Fatal>> + Send + '_> {
-        self.store.engine.scan_stored(family, range)
+        self.store.engine.scan_stored(family, range, values)
     }
 
     fn resolve(&self, family: Family, key: &[u8], row: Bytes) -> Result<Bytes, Fatal> {

@@ -11,7 +11,7 @@ use super::{at_revision, decode, large_values::without_value};
 use crate::{
     error::Fatal,
     proto::{KeyRecord, Tombstone},
-    storage::{Family, KeyBounds, Reader},
+    storage::{Family, KeyBounds, Reader, Values},
 };
 
 /// Newest state of a key.
@@ -89,8 +89,9 @@ impl State {
 pub(in crate::machine) fn known<R: Reader>(
     reader: &R,
     range: KeyBounds,
+    values: Values,
 ) -> impl Iterator<Item = Result<(Bytes, Last), Fatal>> {
-    known_seeking(reader, range, || None)
+    known_seeking(reader, range, values, || None)
 }
 
 /// Like [`known`], but skips ahead whenever `target` returns a key. Only a scan that is behind that
@@ -98,16 +99,17 @@ pub(in crate::machine) fn known<R: Reader>(
 pub(super) fn known_seeking<R: Reader>(
     reader: &R,
     range: KeyBounds,
+    values: Values,
     target: impl Fn() -> Option<Bytes>,
 ) -> impl Iterator<Item = Result<(Bytes, Last), Fatal>> {
     let upper = range.1.clone();
-    let mut living = reader.scan_stored(Family::Current, range.clone()).peekable();
+    let mut living = reader.scan_stored(Family::Current, range.clone(), values).peekable();
     let mut deleted = reader.scan(Family::Deleted, range).peekable();
     iter::from_fn(move || {
         if let Some(target) = target() {
             let rest = (Bound::Included(target.clone()), upper.clone());
             if matches!(living.peek(), Some(Ok((key, _))) if *key < target) {
-                living = reader.scan_stored(Family::Current, rest.clone()).peekable();
+                living = reader.scan_stored(Family::Current, rest.clone(), values).peekable();
             }
             if matches!(deleted.peek(), Some(Ok((key, _))) if *key < target) {
                 deleted = reader.scan(Family::Deleted, rest).peekable();
@@ -145,7 +147,7 @@ pub(in crate::machine) fn records<R: Reader>(
     range: KeyBounds,
     revision: u64,
 ) -> impl Iterator<Item = Result<(Bytes, KeyRecord), Fatal>> {
-    known(reader, range).filter_map(move |found| {
+    known(reader, range, Values::Read).filter_map(move |found| {
         let state = |(key, last): (Bytes, Last)| {
             let Some(state) = last.at(reader, &key, revision)? else { return Ok(None) };
             let record = state.whole(reader, &key)?;
@@ -162,7 +164,7 @@ pub(in crate::machine) fn count(
     revision: u64,
 ) -> Result<u64, Fatal> {
     let mut count = 0;
-    for found in known(reader, range) {
+    for found in known(reader, range, Values::Left) {
         let (key, last) = found?;
         count += u64::from(existed(reader, &key, last, revision)?);
     }

@@ -26,7 +26,7 @@ use super::{
 use crate::{
     error::Fatal,
     proto::KeyRecord,
-    storage::{Batch, BatchOp, Family, KeyBounds, Pair, Reader, Show, keys},
+    storage::{Batch, BatchOp, Family, KeyBounds, Pair, Reader, Show, Values, keys},
 };
 
 /// Minimum bytes of a record that is stored only in its change. For smaller ones, the second lookup
@@ -36,6 +36,10 @@ pub(in crate::machine) const POINTED_BYTES: usize = 4 << 10;
 /// First byte of a pointer. No record begins with it. The length of the record follows, then the
 /// record without its value.
 const POINTER: u8 = 0;
+
+/// First bytes of a pointer to a record that lies in a blob of `current` itself: a pointer with the
+/// length 0. Such pointers exist only in memory.
+const BLOB_POINTER: [u8; 2] = [POINTER, 0];
 
 /// Number of index entries that are processed together, so that the disk has several lookups to do
 /// at a time.
@@ -235,11 +239,18 @@ impl<R: Reader + Sync> Reader for ValueResolver<R> {
         &self,
         family: Family,
         range: KeyBounds,
+        _values: Values,
     ) -> Box<dyn Iterator<Item = Result<Pair, Fatal>> + Send + '_> {
         self.0.scan(family, range)
     }
 
-    fn visit_stored(&self, family: Family, range: KeyBounds, show: Show<'_>) -> Result<(), Fatal> {
+    fn visit_stored(
+        &self,
+        family: Family,
+        range: KeyBounds,
+        _values: Values,
+        show: Show<'_>,
+    ) -> Result<(), Fatal> {
         self.0.visit(family, range, show)
     }
 
@@ -276,6 +287,16 @@ pub(in crate::machine) fn without_value(row: &[u8]) -> Option<&[u8]> {
 /// Returns whether a row of `current` is a pointer.
 pub(in crate::machine) fn is_pointer(row: &[u8]) -> bool {
     row.first() == Some(&POINTER)
+}
+
+/// Returns the row that stands for a record in a blob, given the record without its value.
+pub(super) fn blob_pointer(numbers: &KeyRecord) -> Bytes {
+    [&BLOB_POINTER[..], &numbers.encode_to_vec()].concat().into()
+}
+
+/// Returns whether [`blob_pointer`] has made a row.
+pub(super) fn is_blob_pointer(row: &[u8]) -> bool {
+    row.starts_with(&BLOB_POINTER)
 }
 
 impl Pointer {

@@ -15,3 +15,4 @@ pub mod metadata_cache;
 pub mod page_counts;
 pub mod read_view;
 pub mod seqlock;
+pub mod snapshot_reader;

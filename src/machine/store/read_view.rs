@@ -18,7 +18,7 @@ use crate::{
     error::Fatal,
     machine::stop::Stopped,
     proto::{AppliedState, KeyRange, KeyRecord, Refused},
-    storage::{Family, KeyBounds, Reader},
+    storage::{Family, KeyBounds, Reader, Values},
 };
 
 /// The keys that a request selects.
@@ -65,12 +65,6 @@ pub(in crate::machine) struct ReadView<'a, R> {
 }
 
 impl<'a, R: Reader> ReadView<'a, R> {
-    /// Creates the view of the state that the database has stored.
-    pub fn stored(reader: &'a R) -> Result<Self, Fatal> {
-        let applied = decode::applied(reader)?;
-        Ok(Self::of(reader, &applied))
-    }
-
     /// Creates the view of a reader whose store is in the state `applied`.
     pub fn of(reader: &'a R, applied: &AppliedState) -> Self {
         let AppliedState { revision, compacted, deleting, .. } = *applied;
@@ -97,7 +91,8 @@ impl<'a, R: Reader> ReadView<'a, R> {
 
     /// Returns the keys at the revision of the store.
     pub fn newest(&self) -> RevisionReader<'a, R> {
-        RevisionReader { reader: self.reader, past: self.is_deleting.then_some(self.revision) }
+        let past = self.is_deleting.then_some(self.revision);
+        RevisionReader { reader: self.reader, past, values: Values::Read }
     }
 }
 
@@ -106,11 +101,18 @@ pub(in crate::machine) struct RevisionReader<'a, R> {
     reader: &'a R,
     /// The revision, if it differs from that of the newest records.
     past: Option<u64>,
+    /// Whether [`RevisionReader::visit`] reads blobs before it knows that they are wanted.
+    values: Values,
 }
 
 type Records<'a> = Box<dyn Iterator<Item = Result<(Bytes, KeyRecord), Fatal>> + 'a>;
 
 impl<'a, R: Reader> RevisionReader<'a, R> {
+    /// Sets whether visits read blobs before they know that they are wanted. By default they do.
+    pub fn with_values(self, values: Values) -> Self {
+        Self { values, ..self }
+    }
+
     /// Returns the selected keys that existed, with their states, ascending.
     pub fn records(&self, keys: &Keys) -> Records<'a> {
         match keys {
@@ -146,11 +148,11 @@ impl<'a, R: Reader> RevisionReader<'a, R> {
             Keys::Range(range) => range.clone(),
         };
         if let Some(revision) = self.past {
-            let known = keys_at_revision::known(self.reader, range);
+            let known = keys_at_revision::known(self.reader, range, self.values);
             return self.visit_past(known, revision, &wants, &mut show);
         }
         let mut end = Ok(None);
-        self.reader.visit_stored(Family::Current, range, &mut |key, row| {
+        self.reader.visit_stored(Family::Current, range, self.values, &mut |key, row| {
             end = match self.show_row(key, row, &wants, &mut show) {
                 Ok(ControlFlow::Continue(())) => return ControlFlow::Continue(()),
                 Ok(ControlFlow::Break(end)) => Ok(Some(end)),
@@ -178,7 +180,9 @@ impl<'a, R: Reader> RevisionReader<'a, R> {
         };
         let target = Cell::new(None::<Bytes>);
         let mut known =
-            keys_at_revision::known_seeking(self.reader, range.clone(), || target.take());
+            keys_at_revision::known_seeking(self.reader, range.clone(), self.values, || {
+                target.take()
+            });
         while let Some(key) = self.visit_past(&mut known, revision, &wants, &mut show)?.flatten() {
             target.set(Some(key));
         }

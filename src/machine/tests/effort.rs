@@ -8,10 +8,14 @@ use tempfile::TempDir;
 use super::{delete, founding, pointers::apply, put};
 use crate::{
     machine::{EncodedRange, StateMachine, View, store::large_values::POINTED_BYTES},
-    proto::etcdserverpb::{
-        RangeRequest, RequestOp, TxnRequest,
-        range_request::{SortOrder, SortTarget},
-        request_op::Request,
+    proto::{
+        Compact,
+        command::Op,
+        etcdserverpb::{
+            RangeRequest, RequestOp, TxnRequest,
+            range_request::{SortOrder, SortTarget},
+            request_op::Request,
+        },
     },
     storage::rocks::{
         Budget, Kind, RocksEngine,
@@ -44,32 +48,104 @@ fn values_read(machine: &StateMachine<RocksEngine>, request: &RangeRequest) -> u
     read(&machine.view(), request).1.bytes_got / POINTED_BYTES as u64
 }
 
-#[test]
-fn range_requests_read_only_the_values_that_they_return() {
-    let dir = TempDir::new().unwrap();
-    let mut machine = machine(&dir);
+/// Returns requests for `count` keys, each with the number of values in its response.
+fn requests(count: u32) -> [(u64, RangeRequest); 8] {
     let sorted = |target: SortTarget, order: SortOrder| RangeRequest {
         sort_target: target.into(),
         sort_order: order.into(),
         ..all()
     };
+    let newest = RangeRequest { limit: 3, ..sorted(SortTarget::Mod, SortOrder::Descend) };
+    [
+        (0, RangeRequest { count_only: true, ..all() }),
+        (0, RangeRequest { keys_only: true, ..all() }),
+        (0, RangeRequest { keys_only: true, ..newest.clone() }),
+        (0, RangeRequest { max_mod_revision: 1, ..all() }),
+        (0, RangeRequest { max_mod_revision: 1, ..newest.clone() }),
+        (3, RangeRequest { limit: 3, ..all() }),
+        (3, newest),
+        (count.into(), sorted(SortTarget::Version, SortOrder::Ascend)),
+    ]
+}
+
+/// Puts large values, and compacts the history so that they move to blob files.
+fn put_blobs(machine: &mut StateMachine<RocksEngine>, count: u32) {
+    apply(machine, (0..count).map(|number| put(&key(number), &[7; POINTED_BYTES])).collect());
+    apply(machine, vec![put(b"another", b"")]);
+    let revision = machine.revision();
+    apply(machine, vec![Op::Compact(Compact { revision })]);
+    assert!(!machine.relocate(usize::MAX).unwrap());
+    machine.flush().unwrap();
+}
+
+#[test]
+fn range_requests_after_a_compaction_read_only_the_blobs_that_they_return() {
+    let dir = TempDir::new().unwrap();
+    let mut machine = machine(&dir);
+    for count in [20, 40] {
+        put_blobs(&mut machine, count);
+        let past = machine.revision().cast_signed();
+        apply(&mut machine, vec![put(b"another", b"")]);
+        for (values, request) in requests(count) {
+            for revision in [0, past] {
+                let request = RangeRequest { revision, ..request.clone() };
+                let (answer, effort) = read(&machine.view(), &request);
+                // A scan that reads values looks up to two keys beyond its limit.
+                let ahead = if request.limit > 0 && values > 0 { 2 } else { 0 };
+                let is_expected = (values..=values + ahead).contains(&effort.values_apart);
+                assert!(is_expected, "{count} keys, {request:?}, {effort:?}");
+                let cold = StateMachine::open(machine.engine().clone()).unwrap();
+                assert_eq!(read(&cold.view(), &request).0, answer, "{request:?}");
+            }
+        }
+    }
+}
+
+#[test]
+fn only_the_first_keys_only_list_after_a_start_reads_blobs() {
+    let dir = TempDir::new().unwrap();
+    let mut machine = machine(&dir);
+    put_blobs(&mut machine, 20);
+    let view = StateMachine::open(machine.engine().clone()).unwrap().view();
+    let request = RangeRequest { keys_only: true, ..all() };
+    assert_eq!([(); 2].map(|()| read(&view, &request).1.values_apart), [20, 0]);
+}
+
+#[test]
+fn a_list_of_blobs_shows_no_write_that_came_after_its_snapshot() {
+    for (is_cached, keys_only) in [(true, true), (true, false), (false, true), (false, false)] {
+        let dir = TempDir::new().unwrap();
+        let mut machine = machine(&dir);
+        put_blobs(&mut machine, 5);
+        if !is_cached {
+            machine = StateMachine::open(machine.engine().clone()).unwrap();
+        }
+        let request = RangeRequest { keys_only, min_mod_revision: 1, ..all() };
+        let mut seen = Vec::new();
+        let streamed = machine.view().stream(&request, &mut |pair| {
+            if seen.is_empty() {
+                apply(&mut machine, vec![put(&key(1), b""), delete(&key(2)), delete(&key(3))]);
+                apply(&mut machine, vec![put(&key(3), &[8; POINTED_BYTES])]);
+            }
+            seen.push((pair.mod_revision, pair.version, pair.value.first().copied()));
+            true
+        });
+        streamed.unwrap().unwrap();
+        let expected = (2..7).map(|revision| (revision, 1, (!keys_only).then_some(7)));
+        assert_eq!(seen, expected.collect::<Vec<_>>(), "cached: {is_cached}");
+    }
+}
+
+#[test]
+fn range_requests_read_only_the_values_that_they_return() {
+    let dir = TempDir::new().unwrap();
+    let mut machine = machine(&dir);
     for count in [20, 40] {
         let puts = (0..count).map(|number| put(&key(number), &[7; POINTED_BYTES]));
         apply(&mut machine, puts.collect());
         let past = machine.revision().cast_signed();
         apply(&mut machine, vec![put(b"another", b"")]);
-        let newest = RangeRequest { limit: 3, ..sorted(SortTarget::Mod, SortOrder::Descend) };
-        let requests = [
-            (0, RangeRequest { count_only: true, ..all() }),
-            (0, RangeRequest { keys_only: true, ..all() }),
-            (0, RangeRequest { keys_only: true, ..newest.clone() }),
-            (0, RangeRequest { max_mod_revision: 1, ..all() }),
-            (0, RangeRequest { max_mod_revision: 1, ..newest.clone() }),
-            (3, RangeRequest { limit: 3, ..all() }),
-            (3, newest),
-            (count.into(), sorted(SortTarget::Version, SortOrder::Ascend)),
-        ];
-        for (values, request) in requests {
+        for (values, request) in requests(count) {
             for revision in [0, past] {
                 let request = RangeRequest { revision, ..request.clone() };
                 assert_eq!(values_read(&machine, &request), values, "{count} keys, {request:?}");

@@ -13,11 +13,11 @@ use rocksdb::{
 use super::{
     APART_BYTES, Budget, Kind, fatal,
     options::{database_options, family_options},
-    rows::{Pairs, Rows, Values},
+    rows::{Pairs, Rows},
 };
 use crate::{
     error::Fatal,
-    storage::{Family, Floor, KeyBounds, Pair, Reader},
+    storage::{Family, Floor, KeyBounds, Pair, Reader, Values},
 };
 
 /// Bytes of memory for a checkpoint, in addition to the [`Budget`] of the other databases.

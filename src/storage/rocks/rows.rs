@@ -16,15 +16,7 @@ use bytes::Bytes;
 use librocksdb_sys as ffi;
 use rocksdb::{AsColumnFamilyRef, AsRawPtr, ColumnFamily, DB};
 
-use crate::storage::{KeyBounds, Pair, half_open};
-
-/// Whether an iterator reads values from blob files.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Values {
-    Read,
-    /// Does not read them, and returns them as empty.
-    Left,
-}
+use crate::storage::{KeyBounds, Pair, Values, half_open};
 
 /// Snapshot of a database. RocksDB keeps all data that it shows on disk until it is dropped.
 pub(super) struct Snapshot<'a> {
@@ -125,7 +117,8 @@ unsafe impl Send for Rows<'_> {}
 
 impl<'a> Rows<'a> {
     /// Positions an iterator at the first row of a range. Returns `None` if the range is empty by
-    /// its bounds. Reads the newest state of the database, or a snapshot.
+    /// its bounds. Reads the newest state of the database, or a snapshot. With [`Values::Left`], a
+    /// value in a blob file is empty (`SetValueAndColumnsFromBlob` in RocksDB's db/db_iter.cc).
     pub fn new(
         db: &'a DB,
         family: &'a ColumnFamily,
