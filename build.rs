@@ -41,7 +41,7 @@ fn archived() -> Option<String> {
     is_revision(ARCHIVED).then(|| ARCHIVED.to_owned())
 }
 
-/// What a checkout says of itself.
+/// State of a git checkout.
 #[derive(Debug, PartialEq)]
 pub struct Checkout {
     /// The revision that is checked out.

@@ -9,7 +9,7 @@ use tokio::time::error::Elapsed;
 pub struct Failure {
     /// Description of the problem.
     pub what: String,
-    /// What the user can do about it.
+    /// Remedy for the user.
     pub remedy: String,
 }
 
