@@ -43,6 +43,11 @@ rename() {
 cargo fetch --locked --target x86_64-unknown-linux-gnu >&2
 for crates in "${CARGO_HOME:-$HOME/.cargo}"/registry/src/*; do rename "$crates" /crates; done
 rename "$toolchain" /gcc
+# With the component rust-src, rustc names the local copy of the standard library.
+rename "$(rustc --print sysroot)/lib/rustlib/src/rust" \
+    "/rustc/$(rustc -vV | sed -n 's/^commit-hash: //p')"
+# The last matching prefix wins, and the target directory may lie in the checkout.
+rename "$(pwd -P)" /metastore
 rename "$target" /target
 
 cache=$(command -v ccache || true)
