@@ -195,10 +195,7 @@ impl<E: Engine> StateMachine<E> {
                 keys::APPLIED,
                 mutant!(IndexApartFromData, &applied, &self.applied),
             );
-            if let Some(auth) = auth {
-                self.auth.set(Arc::new(auth));
-            }
-            self.write(batch, applied, members.clone(), alarms.clone())?;
+            self.write(batch, applied, members.clone(), alarms.clone(), auth)?;
         }
         let changes = Changes {
             revisions: written.revisions,
@@ -247,7 +244,15 @@ impl<E: Engine> StateMachine<E> {
         mut applied: AppliedState,
         members: Option<Arc<Members>>,
         alarms: Option<Arc<Alarms>>,
+        auth: Option<Auth>,
     ) -> Result<(), Fatal> {
+        // A removed member leaves for good once it is told of its removal. And a member that forgot
+        // a change of permissions in a crash would serve stale reads to the wrong clients until it
+        // finds a leader. So both must be durable before anybody learns of them.
+        let sync = members.is_some() || auth.as_ref().is_some_and(Auth::is_enabled);
+        if let Some(auth) = auth {
+            self.auth.set(Arc::new(auth));
+        }
         let point_from = self.point_from();
         self.relocation.note_written(batch.bytes());
         // 1. Open the seqlock, so that readers notice the write.
@@ -256,9 +261,8 @@ impl<E: Engine> StateMachine<E> {
         } else {
             self.epoch.begin()
         }
-        // 2. Write. A removed member leaves for good once it is told of its removal. So a membership
-        // change must be durable before anybody learns of it.
-        self.store.write(batch, point_from, members.is_some())?;
+        // 2. Write.
+        self.store.write(batch, point_from, sync)?;
         applied = self.delete_deferred(applied)?;
         // 3. Publish the new revision, now that all its changes are written.
         self.epoch.end(applied.revision, applied.compacted);

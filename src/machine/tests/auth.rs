@@ -134,6 +134,17 @@ fn enabled() -> Machine {
 }
 
 #[test]
+fn a_crash_forgets_no_restriction() {
+    let after_crash = |machine: &Machine| Machine::open(machine.engine().crash(|_| 0)).unwrap();
+    let mut machine = enabled();
+    assert!(after_crash(&machine).auth().is_enabled());
+    for op in [revoke_role("ann", "r"), change_password("ann"), delete_user("ann")] {
+        assert_eq!(ask_as(&mut machine, "root", op), Is::Done(Unit {}));
+        assert_eq!(after_crash(&machine).auth().revision(), machine.auth().revision());
+    }
+}
+
+#[test]
 fn management_calls_are_checked_and_counted_as_in_etcd() {
     let mut machine = founded();
     let done = || Is::Done(Unit {});
