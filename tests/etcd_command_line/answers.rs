@@ -193,7 +193,7 @@ async fn a_disarmed_alarm_returns_only_after_a_write() {
 }
 
 #[tokio::test]
-async fn a_serializable_read_after_a_crash_waits_for_the_log_to_be_replayed() {
+async fn no_call_after_a_crash_is_answered_before_the_log_is_replayed() {
     let mut members = Served::cluster(2, "").await;
     members[0].http.put("a", "v").await;
     // The write is then in the log only, not in the state database.
@@ -204,12 +204,18 @@ async fn a_serializable_read_after_a_crash_waits_for_the_log_to_be_replayed() {
     for member in &mut members {
         member.process = member.place.start("log", member.place.with_flags(&member.flags));
     }
-    let read = r#"{"key":"YQ==","serializable":true}"#;
-    let first = eventually("an answer", async || {
-        let answer = members[0].http.request(Method::POST, "/v3/kv/range", read).await.ok()?;
-        (answer.status == 200).then(|| answer.json())
-    });
-    assert_eq!(first.await["count"], "1");
+    let first_answer = async |path: &str, body: &'static str| {
+        let answer = eventually("an answer", async || {
+            let answer = members[0].http.request(Method::POST, path, body).await.ok()?;
+            (answer.status == 200).then(|| answer.json())
+        });
+        assert_eq!(answer.await["header"]["revision"], "2", "{path}");
+    };
+    tokio::join!(
+        first_answer("/v3/kv/range", r#"{"key":"YQ==","serializable":true}"#),
+        first_answer("/v3/maintenance/status", "{}"),
+        first_answer("/v3/maintenance/hashkv", "{}"),
+    );
 }
 
 #[tokio::test]

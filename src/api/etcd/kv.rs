@@ -194,7 +194,7 @@ impl Etcd {
     async fn view_for(&self, request: &RangeRequest) -> Result<View<RocksEngine>, Status> {
         checks::range(request)?;
         if request.serializable {
-            return self.serializable_view().await;
+            return self.view();
         }
         if self.handle().leadership().learner {
             return Err(Error::NotForLearner.into());
@@ -235,11 +235,8 @@ impl Etcd {
     }
 
     async fn read_txn(&self, request: TxnRequest) -> Result<Response, Status> {
-        let view = if checks::is_serializable(&request) {
-            self.serializable_view().await?
-        } else {
-            self.read_keys().await?
-        };
+        let view =
+            if checks::is_serializable(&request) { self.view()? } else { self.read_keys().await? };
         let max_bytes = self.shared.limits.max_response_bytes;
         let asked = Arc::new((view, request));
         let mut memory = None;

@@ -333,6 +333,11 @@ impl Calls {
                 request.uri().path()
             )));
         };
+        if let Some(replay) = &self.etcd.shared.replay
+            && let Err(status) = replay.ended(self.etcd.handle().request_timeout()).await
+        {
+            return meter.follow(refusal(status));
+        }
         let leadership = self.etcd.handle().leadership();
         if leadership.learner && !method.for_learners {
             return meter.follow(refusal(Error::NotForLearner.into()));

@@ -1,13 +1,14 @@
-//! Holds serializable reads back while a member replays its log.
+//! Holds calls back while a member replays its log.
 //!
 //! After a crash, the state database is as old as its last flush. etcd serves nobody until it has
 //! caught up, so its clients never see a member's own state go back in time.
 
+use std::time::Duration;
+
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use super::Etcd;
-use crate::{machine::View, node::Handle, storage::rocks::RocksEngine};
+use crate::node::Handle;
 
 /// The first catch-up of a member after its start.
 #[derive(Debug)]
@@ -27,14 +28,15 @@ impl Replay {
         });
         Self(ended)
     }
-}
 
-impl Etcd {
-    /// Returns the view for a serializable read.
-    pub(super) async fn serializable_view(&self) -> Result<View<RocksEngine>, Status> {
-        if let Some(Replay(ended)) = &self.shared.replay {
-            ended.cancelled().await;
+    /// Waits for the end of the catch-up, for at most `time_limit`.
+    pub(super) async fn ended(&self, time_limit: Duration) -> Result<(), Status> {
+        if self.0.is_cancelled() {
+            return Ok(());
         }
-        self.view()
+        // Boxed, so that it does not enlarge the future of every call.
+        Box::pin(tokio::time::timeout(time_limit, self.0.cancelled())).await.map_err(|_| {
+            Status::unavailable("etcdserver: this member is not ready: it is catching up")
+        })
     }
 }
