@@ -1,8 +1,9 @@
-//! Records the version and the revision of the sources, for `--version` and monitoring.
+//! Records the version and the revision of the sources, for `--version` and monitoring, and whether
+//! RocksDB is compiled with CRC instructions.
 //!
 //! Reads git's files instead of running git, which a container may lack, or may refuse to
-//! read a checkout of another user. The result depends on the revision alone, so that equal
-//! sources give equal programs.
+//! read a checkout of another user. The result holds no time and no path, so that equal sources
+//! give equal programs.
 
 use std::{
     fs,
@@ -34,6 +35,16 @@ fn main() {
             println!("cargo:rustc-env=BUILD_VERSION={version}");
             println!("cargo:rustc-env=BUILD_REVISION=unknown");
         }
+    }
+    // The flags themselves stay out of the program, because they may name the builder's directories.
+    let flags = ["CXXFLAGS_x86_64_unknown_linux_gnu", "CXXFLAGS"].map(|name| {
+        println!("cargo:rerun-if-env-changed={name}");
+        told(name)
+    });
+    let has = |flag: &str| flags.iter().any(|flags| flags.contains(flag));
+    println!("cargo:rustc-check-cfg=cfg(crc_flags)");
+    if has("-march=native") || (has("-msse4.2") && has("-mpclmul")) {
+        println!("cargo:rustc-cfg=crc_flags");
     }
 }
 

@@ -57,4 +57,8 @@ env -u ROCKSDB_LIB_DIR -u ROCKSDB_INCLUDE_DIR \
     CARGO_TARGET_X86_64_UNKNOWN_LINUX_GNU_LINKER="$tools-gcc" CARGO_TARGET_DIR="$target" \
     CARGO_PROFILE_RELEASE_DEBUG=false CARGO_PROFILE_RELEASE_STRIP=debuginfo \
     cargo build --locked --release --package metastore --bin metastore >&2
-echo "$target/release/metastore"
+program=$target/release/metastore
+if grep -qF -e "$target" -e "$toolchain" "$program"; then
+    fail "the program names a directory of this build, so another build would differ"
+fi
+echo "$program"

@@ -63,10 +63,7 @@ fn lacks_processor_flags() -> bool {
     let applies = cfg!(all(target_arch = "x86_64", target_os = "linux", target_env = "gnu"));
     // RocksDB's build also follows Rust's `-Ctarget-cpu`.
     let by_rust = cfg!(all(target_feature = "sse4.2", target_feature = "pclmulqdq"));
-    let given = [option_env!("CXXFLAGS_x86_64_unknown_linux_gnu"), option_env!("CXXFLAGS")];
-    let has = |flag: &str| given.iter().flatten().any(|flags| flags.contains(flag));
-    let has_flags = by_rust || has("-march=native") || (has("-msse4.2") && has("-mpclmul"));
-    applies && !cfg!(debug_assertions) && !has_flags
+    applies && !cfg!(debug_assertions) && !by_rust && !cfg!(crc_flags)
 }
 
 /// Removes other users' permissions from the member's data. This happens on a thread of its own, so
