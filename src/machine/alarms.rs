@@ -25,6 +25,11 @@ pub(super) fn no_space(alarms: &Alarms) -> bool {
     alarms.alarms.iter().any(|alarm| alarm.alarm() == AlarmType::Nospace)
 }
 
+/// Returns whether a CORRUPT alarm is raised, for whichever member.
+pub(super) fn any_corrupt(alarms: &Alarms) -> bool {
+    alarms.alarms.iter().any(|alarm| alarm.alarm() == AlarmType::Corrupt)
+}
+
 /// Returns whether this member is marked corrupt by the CORRUPT alarm: its state differs from that
 /// of a majority, and none of its data can be trusted.
 pub fn is_marked_corrupt(alarms: &Alarms, member: u64) -> bool {

@@ -13,7 +13,7 @@ use relocation::Relocation;
 use step::{Decoded, Step};
 
 use super::{
-    AppliedBatch, Auth, Changes, SharedAuth, View,
+    AppliedBatch, Auth, Changes, SharedAuth, View, alarms,
     deletions::{self, Size},
     lookups, members,
     store::{
@@ -247,9 +247,11 @@ impl<E: Engine> StateMachine<E> {
         auth: Option<Auth>,
     ) -> Result<(), Fatal> {
         // A removed member leaves for good once it is told of its removal. And a member that forgot
-        // a change of permissions in a crash would serve stale reads to the wrong clients until it
-        // finds a leader. So both must be durable before anybody learns of them.
-        let sync = members.is_some() || auth.as_ref().is_some_and(Auth::is_enabled);
+        // a change of permissions or a CORRUPT alarm in a crash would serve stale reads that it must
+        // refuse, until it finds a leader. So these must be durable before anybody learns of them.
+        let sync = members.is_some()
+            || auth.as_ref().is_some_and(Auth::is_enabled)
+            || alarms.as_deref().is_some_and(alarms::any_corrupt);
         if let Some(auth) = auth {
             self.auth.set(Arc::new(auth));
         }

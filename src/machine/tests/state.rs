@@ -373,6 +373,15 @@ fn alarms_reach_readers_and_name_the_corrupt_member() {
 }
 
 #[test]
+fn a_crash_forgets_no_corrupt_alarm() {
+    let mut machine = founded();
+    let raise = SetAlarm { member: 2, alarm: AlarmType::Corrupt.into(), active: true };
+    machine.apply(&[normal(2, vec![Op::SetAlarm(raise)])]).unwrap();
+    let restarted = StateMachine::open(machine.engine().crash(|_| 0)).unwrap();
+    assert!(is_marked_corrupt(&restarted.alarms(), 2));
+}
+
+#[test]
 fn a_payload_for_a_newer_program_does_not_move_the_position() {
     let mut machine = founded();
     let mut data = command::encode_payload(vec![]);
