@@ -5,6 +5,7 @@
 //! raft log replays its writes: after a crash it holds the last flush, which covers all families at
 //! one point in time.
 
+mod budget;
 mod deferred_delete;
 mod directory;
 mod drop_compacted;
@@ -14,6 +15,7 @@ mod merging;
 mod options;
 mod recycled;
 mod rows;
+mod truncation;
 mod wal_prealloc;
 
 #[cfg(test)]
@@ -36,9 +38,10 @@ use rocksdb::{
 
 use super::{
     Batch, BatchOp, Engine, Family, Floor, KeyBounds, Pair, RAFT_FAMILIES, Reader, STATE_FAMILIES,
-    Show, Values, keys, removal,
+    Show, Values, removal,
 };
 use crate::error::Fatal;
+use budget::{SCANNED_RECORD_BYTES, WorkingSet};
 use directory::{fatal, refuse_without_manifest, wal_bytes};
 use lookup_pool::LookupPool;
 use merging::CompactionPolicy;
@@ -46,9 +49,9 @@ use options::{database_options, family_options, late_options, look_up_options};
 use rows::{Pairs, Rows, Snapshot};
 use wal_prealloc::Room;
 
+pub use budget::Budget;
 pub use directory::{create_directory, sync_directory, unshared_bytes};
 pub use image::{Image, Inspection};
-pub use options::{Budget, DEFAULT_MEMORY_BYTES};
 
 /// Key of the flush marker, the only key in RocksDB's default column family. Its value is a
 /// sequence number; all writes up to that number were made before the marker.
@@ -109,6 +112,7 @@ struct Inner {
     /// Declared after `db`, so that the directory is deleted only once the database is closed.
     doom: Doom,
     budget: Budget,
+    working_set: WorkingSet,
     floor: Floor,
     /// The [`Floor`] of `changes` up to which obsolete table files were last unlinked.
     unlinked: AtomicU64,
@@ -151,9 +155,7 @@ impl Inner {
     /// flushes until the marker is found in the table files.
     fn persist(&self) -> Result<(), rocksdb::Error> {
         let written = self.db.latest_sequence_number();
-        let families = iter::once(DEFAULT_COLUMN_FAMILY_NAME)
-            .chain(self.kind.families().iter().map(|family| family.name()));
-        let handles: Vec<_> = families.filter_map(|name| self.db.cf_handle(name)).collect();
+        let handles = self.handles();
         let mut unlogged = WriteOptions::default();
         unlogged.disable_wal(true);
         while self.persisted()? < written {
@@ -163,6 +165,13 @@ impl Inner {
             self.db.flush_cfs_opt(&handles, &FlushOptions::default())?;
         }
         Ok(())
+    }
+
+    /// Returns all column families, RocksDB's default one included.
+    fn handles(&self) -> Vec<&ColumnFamily> {
+        let names = iter::once(DEFAULT_COLUMN_FAMILY_NAME)
+            .chain(self.kind.families().iter().map(|family| family.name()));
+        names.filter_map(|name| self.db.cf_handle(name)).collect()
     }
 
     /// Returns a sequence number up to which all writes are in table files.
@@ -207,6 +216,7 @@ impl RocksEngine {
             dir: dir.to_path_buf(),
             doom: Doom::default(),
             budget: budget.clone(),
+            working_set: WorkingSet::default(),
             floor,
             unlinked: AtomicU64::new(0),
             merging: CompactionPolicy::default(),
@@ -222,6 +232,7 @@ impl RocksEngine {
             }
         }
         engine.suit_merges()?;
+        engine.fit_cache();
         Ok(engine)
     }
 
@@ -284,12 +295,12 @@ impl RocksEngine {
 
     /// Returns the sum of a property over all families.
     fn total(&self, property: impl CStrLike + Copy) -> u64 {
-        let families = self.0.kind.families().iter();
-        families
-            .filter_map(|&family| {
-                self.0.db.property_int_value_cf(self.handle(family), property).ok().flatten()
-            })
-            .sum()
+        self.0.kind.families().iter().map(|&family| self.property(family, property)).sum()
+    }
+
+    /// Returns a numeric property of a family, or 0 if RocksDB does not know it.
+    fn property(&self, family: Family, property: impl CStrLike) -> u64 {
+        self.0.db.property_int_value_cf(self.handle(family), property).ok().flatten().unwrap_or(0)
     }
 
     fn handle(&self, family: Family) -> &ColumnFamily {
@@ -377,33 +388,9 @@ impl RocksEngine {
         rows.status().map_err(|cause| self.fatal("read", &cause))?;
         if family == Family::Current {
             self.note_listed(walked)?;
+            self.note_accessed(walked * SCANNED_RECORD_BYTES);
         }
         Ok(walked)
-    }
-
-    /// Deletes table files that hold only truncated log entries, which compaction would otherwise
-    /// have to read and rewrite.
-    ///
-    /// Three conditions must hold. The range tombstone must be durable, because the files are
-    /// unlinked at once. No snapshot may need the files. No entry may have been written into the
-    /// range again. The log's only writer calls this within its write.
-    fn unlink_truncated(&self, ops: &[BatchOp]) -> Result<(), Fatal> {
-        for op in ops {
-            let BatchOp::DeleteRange(Family::Entries, from, to) = op else { continue };
-            let refilled = ops.iter().any(
-                |op| matches!(op, BatchOp::Put(Family::Entries, key, _) if from <= key && key < to),
-            );
-            // RocksDB treats the end as inclusive, and `to` itself must survive.
-            let last = keys::entry_index(to).ok().and_then(|end| end.checked_sub(1));
-            let Some(last) = last.map(keys::entry).filter(|last| from[..] <= last[..]) else {
-                continue;
-            };
-            if refilled || self.total(properties::NUM_SNAPSHOTS) > 0 {
-                continue;
-            }
-            self.changed("truncate", self.delete_files(Family::Entries, from, &last))?;
-        }
-        Ok(())
     }
 }
 
@@ -459,13 +446,15 @@ impl Engine for RocksEngine {
             Kind::State => options.disable_wal(true),
         }
         self.changed("write to", self.0.db.write_opt(writes, &options))?;
+        self.0.budget.fit_write_buffers();
+        self.note_accessed(bytes as u64);
         match self.0.kind {
             Kind::Raft => self.0.room.note_written(&self.0.dir, bytes),
             Kind::State => self.note_written(bytes)?,
         }
         match (self.0.kind, sync) {
             (_, false) => Ok(()),
-            (Kind::Raft, true) => self.unlink_truncated(&batch.ops),
+            (Kind::Raft, true) => self.free_truncated(&batch.ops),
             (Kind::State, true) => self.flush(),
         }
     }

@@ -1,20 +1,15 @@
 //! RocksDB options of the two databases.
 
-use std::fmt;
-
 use rocksdb::{
-    BlockBasedIndexType, BlockBasedOptions, Cache, DBCompressionType, DBRecoveryMode, Options,
-    ReadOptions, WriteBufferManager, compaction_filter::Decision,
+    BlockBasedIndexType, BlockBasedOptions, DBCompressionType, DBRecoveryMode, Options,
+    ReadOptions, compaction_filter::Decision,
 };
 
-use super::Kind;
+use super::{Budget, Kind};
 use crate::storage::{Family, Floor, floor::is_forgotten};
 
 const KIB: usize = 1 << 10;
 const MIB: usize = 1 << 20;
-
-/// Default bytes of memory for all databases of a process.
-pub const DEFAULT_MEMORY_BYTES: usize = 256 * MIB;
 
 /// Maximum number of table files that a database holds open. RocksDB reopens others when they are
 /// read.
@@ -29,7 +24,8 @@ const BACKGROUND_JOBS: i32 = 3;
 const _: () = assert!(BACKGROUND_JOBS / 4 < 2, "two flushes at once");
 
 /// Maximum size of a write buffer of the raft database. It is several times that of the state, so
-/// that most of the raft log is truncated before a flush and is written only once.
+/// that most of the raft log is truncated before a flush and is written only once. Usually it is
+/// flushed before it is full, see `truncation`.
 const LOG_BUFFER_BYTES: usize = 64 * MIB;
 
 /// Maximum size of a write buffer of the state's families, which are flushed together. The larger a
@@ -132,48 +128,6 @@ const MANIFEST_BYTES: usize = 64 * MIB;
 /// RocksDB's info logs: number of files kept, and maximum size of each.
 const TEXT_LOGS: usize = 4;
 const TEXT_LOG_BYTES: usize = 4 * MIB;
-
-/// Memory and disk budget of the databases of one process. They share one block cache, to which
-/// their write buffers are charged. Cheap to clone.
-#[derive(Clone)]
-pub struct Budget {
-    pub(super) cache: Cache,
-    write_buffers: WriteBufferManager,
-    /// Disk quota of the state in bytes; 0 for none.
-    pub(super) quota: u64,
-}
-
-impl fmt::Debug for Budget {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Budget").finish_non_exhaustive()
-    }
-}
-
-impl Budget {
-    /// Creates a budget of `bytes` of memory. Write buffers take at most about three quarters of
-    /// it. Blocks in use by readers may exceed the budget for a while.
-    pub fn new(bytes: usize) -> Self {
-        let cache = Cache::new_hyper_clock_cache(bytes, 0);
-        let write_buffers = WriteBufferManager::new_write_buffer_manager_with_cache(
-            bytes / 4 * 3,
-            false,
-            cache.clone(),
-        );
-        Self { cache, write_buffers, quota: 0 }
-    }
-
-    /// Returns the same budget with a disk quota for the state, 0 for none. With a quota, outdated
-    /// data takes only a small part of it.
-    pub fn with_quota(self, quota: u64) -> Self {
-        Self { quota, ..self }
-    }
-}
-
-impl Default for Budget {
-    fn default() -> Self {
-        Self::new(DEFAULT_MEMORY_BYTES)
-    }
-}
 
 /// Returns the read options of lookups for callers that cache the values.
 pub(super) fn look_up_options() -> ReadOptions {

@@ -11,7 +11,7 @@ use rocksdb::ReadTier;
 use tempfile::TempDir;
 
 use super::*;
-use crate::storage::removal::tests::wait_until_gone;
+use crate::storage::{keys, removal::tests::wait_until_gone};
 
 pub(crate) mod effort;
 mod logs;
@@ -389,6 +389,35 @@ fn a_flush_leaves_out_what_was_truncated() {
     assert_eq!(first_entry(&engine), Some(951));
     let bytes = engine.metrics().sst_bytes;
     assert!(bytes < 20_000, "{bytes} bytes of 100,000 that were written");
+}
+
+#[test]
+fn truncation_frees_a_large_write_buffer_once_few_entries_are_left() {
+    let dir = TempDir::new().unwrap();
+    let engine = RocksEngine::open(dir.path(), Kind::Raft, &Budget::default()).unwrap();
+    let append = |indexes: RangeInclusive<u64>| {
+        write(&engine, true, |batch| {
+            for index in indexes {
+                batch.put(Family::Entries, keys::entry(index).to_vec(), vec![b'x'; 100 << 10]);
+            }
+        });
+    };
+    let buffered = || engine.property(Family::Entries, properties::NUM_ENTRIES_ACTIVE_MEM_TABLE);
+    append(1..=50);
+    truncate(&engine, 0, 50, true);
+    assert!(buffered() >= 50, "a small buffer stays");
+    append(51..=200);
+    truncate(&engine, 0, 100, true);
+    assert!(buffered() >= 200, "half of the entries are left");
+    truncate(&engine, 0, 191, true);
+    assert_eq!(buffered(), 0);
+
+    let left = |engine: &RocksEngine| (first_entry(engine), pairs(engine, Family::Entries).len());
+    assert_eq!(left(&crashed(dir.path(), Kind::Raft).0), (Some(191), 10));
+    engine.0.db.wait_for_compact(&rocksdb::WaitForCompactOptions::default()).unwrap();
+    assert_eq!(left(&engine), (Some(191), 10));
+    let metrics = engine.metrics();
+    assert!(metrics.memtable_bytes < 4 << 20 && metrics.sst_bytes < 2 << 20, "{metrics:?}");
 }
 
 #[test]
