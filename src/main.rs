@@ -14,6 +14,14 @@ use metastore::{
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
+/// Options of the allocator, which `MALLOC_CONF` overrides. It returns freed pages to the system
+/// within one second instead of ten, so that flushed write buffers do not add to the peak.
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+#[used]
+// SAFETY: This replaces jemalloc's weak symbol, which is a pointer to a C string too.
+#[unsafe(export_name = "malloc_conf")]
+static ALLOCATOR_OPTIONS: &[u8; 20] = b"dirty_decay_ms:1000\0";
+
 fn main() {
     let outcome = Settings::of_process().and_then(|settings| {
         // The programs that `lock` and `edit` start must inherit the user's own umask.

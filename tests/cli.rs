@@ -123,6 +123,14 @@ fn version_output_starts_with_the_crate_version() {
     assert_eq!(text.lines().count(), 1);
 }
 
+/// The options reach the allocator only by the name of a symbol, which no compiler checks.
+#[test]
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+fn the_allocator_takes_its_options() {
+    let report = stderr(&run(&["--version"], &[("MALLOC_CONF", "confirm_conf:true")]));
+    assert!(report.contains("Set conf value: dirty_decay_ms:1000"), "{report}");
+}
+
 #[test]
 fn command_line_syntax_errors_exit_with_code_2() {
     for arguments in [
