@@ -5,6 +5,7 @@
 //! exit by itself. The disk is mounted again, which replays its journal, and the member is
 //! restarted. Its state is then compared with what it had acknowledged before.
 
+mod flush;
 mod leg;
 
 use std::{path::Path, thread};

@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, fmt, path::Path, sync::Arc, thread, time::Durat
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
+use super::flush;
 use crate::{
     Failure, Figures, Result,
     faults::{
@@ -33,6 +34,9 @@ const LARGE_VALUE: usize = 6000;
 /// Number of earlier writes that are checked again after each cut; all of them are checked at the
 /// end.
 const LOOK_BACK: u64 = 200;
+
+/// Number of acknowledged writes before a flush is provoked.
+const WRITES_BEFORE_FLUSH: u64 = 20;
 
 /// Members whose power is cut.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -76,6 +80,8 @@ enum Moment {
     Start(u64),
     /// Under load, after this many acknowledged writes.
     Load(u64),
+    /// Under load, this many milliseconds after a member has begun to flush its raft log.
+    Flush(u64),
 }
 
 /// Cluster with its disks.
@@ -147,13 +153,7 @@ impl<'a> Leg<'a> {
     pub(super) async fn run(&mut self, cuts: u64) -> Result<()> {
         let Plan { filesystem, scope } = self.plan;
         for cut in 0..cuts {
-            // Some cuts come during a start, possibly the very first.
-            let at_start = self.dice.random_ratio(1, 4) && scope != Scope::OneOfThree;
-            let moment = if at_start {
-                Moment::Start(self.dice.random_range(0..500))
-            } else {
-                Moment::Load(self.dice.random_range(20..400))
-            };
+            let moment = self.moment(cut);
             let what = format!("{filesystem}, {scope}, cut {} of {cuts}, {moment:?}", cut + 1);
             eprintln!("powercut: {what}");
             self.cut_once(moment).await.during(&what)?;
@@ -168,11 +168,28 @@ impl<'a> Leg<'a> {
         self.group.check_same_state().await
     }
 
+    /// Chooses the moment of the cut with this number.
+    fn moment(&mut self, cut: u64) -> Moment {
+        // Not left to chance, so that a short run has such cuts as well.
+        if cut % 4 == 1 {
+            return Moment::Flush(self.dice.random_range(0..30));
+        }
+        // Some cuts come during a start, possibly the very first.
+        if self.dice.random_ratio(1, 4) && self.plan.scope != Scope::OneOfThree {
+            return Moment::Start(self.dice.random_range(0..500));
+        }
+        Moment::Load(self.dice.random_range(20..400))
+    }
+
     async fn cut_once(&mut self, moment: Moment) -> Result<()> {
         let before = self.ledger.next().saturating_sub(LOOK_BACK);
         let victims = match moment {
             Moment::Start(milliseconds) => self.cut_at_start(milliseconds).await?,
-            Moment::Load(writes) => self.cut_under_load(writes).await?,
+            Moment::Load(writes) => self.cut_under_load(writes, None).await?,
+            Moment::Flush(milliseconds) => {
+                let delay = Duration::from_millis(milliseconds);
+                self.cut_under_load(WRITES_BEFORE_FLUSH, Some(delay)).await?
+            }
         };
         for id in &victims {
             let disk = self.disk(*id)?;
@@ -216,8 +233,13 @@ impl<'a> Leg<'a> {
         Ok(victims)
     }
 
-    /// Cuts the power under load. The affected members must exit.
-    async fn cut_under_load(&mut self, writes: u64) -> Result<Vec<u64>> {
+    /// Cuts the power under load, after `writes` acknowledged writes. With `in_flush`, the cut
+    /// comes that long after the start of a flush. The affected members must exit.
+    async fn cut_under_load(
+        &mut self,
+        writes: u64,
+        in_flush: Option<Duration>,
+    ) -> Result<Vec<u64>> {
         self.group.start_all().await?;
         let leader = self.group.leader().await?;
         let writers = self.ledger.start_writers(WRITERS, &self.group.endpoints());
@@ -240,6 +262,13 @@ impl<'a> Leg<'a> {
             if let Some(floor) = Floor::find(*id, &dir, &endpoints).await? {
                 self.floors.insert(*id, floor);
             }
+        }
+        if let Some(delay) = in_flush {
+            let id = victims[self.dice.random_range(0..victims.len())];
+            flush::provoke(self.group.member(id)?).await?;
+            // A random moment of the flush, which no event announces.
+            tokio::time::sleep(delay).await;
+            self.figures.count("at a flush of the log", 1);
         }
         self.cut(&victims)?;
         if self.plan.scope == Scope::OneOfThree {
