@@ -20,14 +20,9 @@ pub(super) fn set(alarms: &Alarms, set: &SetAlarm) -> Option<Alarms> {
     Some(after)
 }
 
-/// Returns whether any member has raised the NOSPACE alarm.
-pub(super) fn no_space(alarms: &Alarms) -> bool {
-    alarms.alarms.iter().any(|alarm| alarm.alarm() == AlarmType::Nospace)
-}
-
-/// Returns whether a CORRUPT alarm is raised, for whichever member.
-pub(super) fn any_corrupt(alarms: &Alarms) -> bool {
-    alarms.alarms.iter().any(|alarm| alarm.alarm() == AlarmType::Corrupt)
+/// Returns whether an alarm of this kind is raised, for any member.
+pub(super) fn is_raised(alarms: &Alarms, kind: AlarmType) -> bool {
+    alarms.alarms.iter().any(|alarm| alarm.alarm() == kind)
 }
 
 /// Returns whether this member is marked corrupt by the CORRUPT alarm: its state differs from that

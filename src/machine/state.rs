@@ -24,7 +24,7 @@ use super::{
 };
 use crate::{
     error::Fatal,
-    proto::{Alarms, AppliedState, FoundingRecord, LogPosition, Members},
+    proto::{Alarms, AppliedState, FoundingRecord, LogPosition, Members, etcdserverpb::AlarmType},
     storage::{Batch, Engine, Family, keys},
     version::{APART, PROTOCOL},
 };
@@ -251,7 +251,7 @@ impl<E: Engine> StateMachine<E> {
         // refuse, until it finds a leader. So these must be durable before anybody learns of them.
         let sync = members.is_some()
             || auth.as_ref().is_some_and(Auth::is_enabled)
-            || alarms.as_deref().is_some_and(alarms::any_corrupt);
+            || alarms.as_deref().is_some_and(|all| alarms::is_raised(all, AlarmType::Corrupt));
         if let Some(auth) = auth {
             self.auth.set(Arc::new(auth));
         }

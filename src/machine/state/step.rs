@@ -20,7 +20,7 @@ use crate::{
         Alarms, ChangeAuth, Command, GrantToken, LogPosition, Members, Outcome, Payload, Refused,
         RequestId, SetAlarm, Unit,
         command::Op,
-        etcdserverpb::{AlarmMember, DeleteRangeRequest, PutRequest, TxnRequest},
+        etcdserverpb::{AlarmMember, AlarmType, DeleteRangeRequest, PutRequest, TxnRequest},
         outcome::Result as Is,
     },
     storage::Engine,
@@ -284,7 +284,7 @@ impl<'a, E: Engine> Step<'a, E> {
     }
 
     fn check_space(&self) -> Result<(), Refused> {
-        if alarms::no_space(self.alarms()) && !mutant!(IgnoreNoSpace) {
+        if alarms::is_raised(self.alarms(), AlarmType::Nospace) && !mutant!(IgnoreNoSpace) {
             Err(Refused::NoSpace)
         } else {
             Ok(())
