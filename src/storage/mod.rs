@@ -181,6 +181,21 @@ pub fn successor(key: &[u8]) -> Bytes {
     [key, &[0]].concat().into()
 }
 
+/// Runs `visit` with a callback that may fail. Its first error ends the visit, and is returned.
+pub(crate) fn try_visit(
+    visit: impl FnOnce(Show<'_>) -> Result<(), Fatal>,
+    mut show: impl FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>, Fatal>,
+) -> Result<(), Fatal> {
+    let mut failed = None;
+    visit(&mut |key, row| {
+        show(key, row).unwrap_or_else(|fatal| {
+            failed = Some(fatal);
+            ControlFlow::Break(())
+        })
+    })?;
+    failed.map_or(Ok(()), Err)
+}
+
 /// Passes pairs to `show` until it breaks.
 fn show_all(pairs: impl Iterator<Item = Result<Pair, Fatal>>, show: Show<'_>) -> Result<(), Fatal> {
     for pair in pairs {

@@ -7,10 +7,7 @@
 //!
 //! Pointers are local to a member. Readers that use [`ValueResolver`] do not see them.
 
-use std::{
-    collections::BTreeMap,
-    ops::{ControlFlow, Range},
-};
+use std::{collections::BTreeMap, ops::Range};
 
 use bytes::Bytes;
 use prost::{
@@ -26,7 +23,7 @@ use super::{
 use crate::{
     error::Fatal,
     proto::KeyRecord,
-    storage::{Batch, BatchOp, Family, KeyBounds, Pair, Reader, Show, Values, keys},
+    storage::{Batch, BatchOp, Family, KeyBounds, Pair, Reader, Show, Values, keys, try_visit},
 };
 
 /// Minimum bytes of a record that is stored only in its change. For smaller ones, the second lookup
@@ -215,20 +212,15 @@ impl<R: Reader + Sync> Reader for ValueResolver<R> {
     }
 
     fn visit(&self, family: Family, range: KeyBounds, show: Show<'_>) -> Result<(), Fatal> {
-        let mut failed = None;
-        self.0.visit(family, range, &mut |key, row| {
-            if family != Family::Current || !is_pointer(row) {
-                return show(key, row);
-            }
-            match self.follow(key, Bytes::copy_from_slice(row)) {
-                Ok(record) => show(key, &record),
-                Err(fatal) => {
-                    failed = Some(fatal);
-                    ControlFlow::Break(())
+        try_visit(
+            |show| self.0.visit(family, range, show),
+            |key, row| {
+                if family != Family::Current || !is_pointer(row) {
+                    return Ok(show(key, row));
                 }
-            }
-        })?;
-        failed.map_or(Ok(()), Err)
+                Ok(show(key, &self.follow(key, Bytes::copy_from_slice(row))?))
+            },
+        )
     }
 
     fn get_stored(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, Fatal> {

@@ -5,8 +5,6 @@
 //! cache may be ahead of the snapshot, but never behind it. So its entry describes the snapshot's
 //! record if the key was last modified at the snapshot's revision or earlier.
 
-use std::ops::ControlFlow;
-
 use bytes::Bytes;
 
 use super::{
@@ -20,7 +18,7 @@ use super::{
 use crate::{
     error::Fatal,
     proto::AppliedState,
-    storage::{Engine, Family, KeyBounds, Pair, Reader, Show, Values},
+    storage::{Engine, Family, KeyBounds, Pair, Reader, Show, Values, try_visit},
 };
 
 /// A snapshot of the state database, together with the record cache.
@@ -119,20 +117,15 @@ impl<E: Engine> Reader for SnapshotReader<'_, E> {
         values: Values,
         show: Show<'_>,
     ) -> Result<(), Fatal> {
-        let mut failed = None;
-        self.whole.0.visit_stored(family, range, values, &mut |key, row| {
-            if !is_unread(family, row) {
-                return show(key, row);
-            }
-            match self.row_of_blob(key) {
-                Ok(row) => show(key, &row),
-                Err(fatal) => {
-                    failed = Some(fatal);
-                    ControlFlow::Break(())
+        try_visit(
+            |show| self.whole.0.visit_stored(family, range, values, show),
+            |key, row| {
+                if !is_unread(family, row) {
+                    return Ok(show(key, row));
                 }
-            }
-        })?;
-        failed.map_or(Ok(()), Err)
+                Ok(show(key, &self.row_of_blob(key)?))
+            },
+        )
     }
 
     fn resolve(&self, family: Family, key: &[u8], row: Bytes) -> Result<Bytes, Fatal> {
