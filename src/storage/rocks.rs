@@ -6,6 +6,7 @@
 //! one point in time.
 
 mod budget;
+mod byte_interval;
 mod deferred_delete;
 mod directory;
 mod drop_compacted;
@@ -300,7 +301,12 @@ impl RocksEngine {
 
     /// Returns a numeric property of a family, or 0 if RocksDB does not know it.
     fn property(&self, family: Family, property: impl CStrLike) -> u64 {
-        self.0.db.property_int_value_cf(self.handle(family), property).ok().flatten().unwrap_or(0)
+        self.known_property(family, property).unwrap_or(0)
+    }
+
+    /// Returns a numeric property of a family, if RocksDB knows it.
+    fn known_property(&self, family: Family, property: impl CStrLike) -> Option<u64> {
+        self.0.db.property_int_value_cf(self.handle(family), property).ok().flatten()
     }
 
     fn handle(&self, family: Family) -> &ColumnFamily {

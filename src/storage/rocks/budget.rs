@@ -8,17 +8,15 @@ use std::{
     fmt,
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering},
+        atomic::{AtomicBool, Ordering},
     },
 };
 
 use parking_lot::Mutex;
 use rocksdb::{Cache, WriteBufferManager, properties};
 
-use super::{Kind, RocksEngine};
+use super::{Kind, RocksEngine, byte_interval::ByteInterval, options::MIB};
 use crate::storage::{Family, Values, keys};
-
-const MIB: usize = 1 << 20;
 
 /// Default bytes of memory for all databases of a process.
 const DEFAULT_BYTES: usize = 256 * MIB;
@@ -130,7 +128,7 @@ impl Default for Budget {
 #[derive(Debug, Default)]
 pub(super) struct WorkingSet {
     /// Bytes written or scanned since the last estimate.
-    accessed: AtomicU64,
+    accessed: ByteInterval<ESTIMATE_AFTER_BYTES>,
     /// Whether large values were found in the history. Never reset, because each further search
     /// would have to skip the deleted entries of their index.
     has_large_values: AtomicBool,
@@ -141,9 +139,7 @@ impl RocksEngine {
     /// Scans count because the estimate gets better with a compaction, which may end after the last
     /// write.
     pub(super) fn note_accessed(&self, bytes: u64) {
-        let accessed = &self.0.working_set.accessed;
-        if accessed.fetch_add(bytes, Ordering::Relaxed) + bytes >= ESTIMATE_AFTER_BYTES {
-            accessed.store(0, Ordering::Relaxed);
+        if self.0.working_set.accessed.advance(bytes) {
             self.fit_cache();
         }
     }

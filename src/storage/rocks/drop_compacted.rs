@@ -34,10 +34,7 @@ impl RocksEngine {
     /// When the disk refuses.
     pub fn deleted_bytes(&self) -> Result<u64, Fatal> {
         let in_memory = |counts: [_; 2]| -> u64 {
-            let count = |name| {
-                self.0.db.property_int_value_cf(self.handle(Family::Current), name).ok().flatten()
-            };
-            counts.into_iter().filter_map(count).sum()
+            counts.into_iter().map(|name| self.property(Family::Current, name)).sum()
         };
         let mut entries = in_memory([
             properties::NUM_ENTRIES_ACTIVE_MEM_TABLE,

@@ -23,6 +23,7 @@ use rustix::fs::statvfs;
 
 use super::{
     Kind, RocksEngine,
+    byte_interval::ByteInterval,
     options::{MOST_FILES_MERGED, STATE_BUFFER_BYTES, STATE_FILES_MERGED},
 };
 use crate::{error::Fatal, storage::Family};
@@ -85,7 +86,7 @@ impl Share {
 #[derive(Debug)]
 pub(super) struct CompactionPolicy {
     /// Bytes written since the last check of the size.
-    written: AtomicU64,
+    written: ByteInterval<LOOK_AFTER_BYTES>,
     /// Records that scans have read since that check.
     listed: AtomicU64,
     /// Number of scanned records after which a compaction pays off.
@@ -105,7 +106,7 @@ impl CompactionPolicy {
 impl Default for CompactionPolicy {
     fn default() -> Self {
         Self {
-            written: AtomicU64::new(0),
+            written: ByteInterval::default(),
             listed: AtomicU64::new(0),
             much_listed: AtomicU64::new(LEAST_LISTED),
             files: Mutex::new(MOST_FILES_MERGED),
@@ -121,10 +122,9 @@ impl RocksEngine {
     /// As [`Self::suit_merges`].
     pub(super) fn note_written(&self, bytes: usize) -> Result<(), Fatal> {
         let CompactionPolicy { written, listed, .. } = &self.0.merging;
-        if written.fetch_add(bytes as u64, Ordering::Relaxed) < LOOK_AFTER_BYTES {
+        if !written.advance(bytes as u64) {
             return Ok(());
         }
-        written.store(0, Ordering::Relaxed);
         let suited = self.suit_merges();
         listed.store(0, Ordering::Relaxed);
         suited
@@ -152,10 +152,7 @@ impl RocksEngine {
         if self.0.kind == Kind::Raft {
             return Ok(());
         }
-        let of_records = |property: &CStr| {
-            let value = self.0.db.property_int_value_cf(self.handle(Family::Current), property);
-            value.ok().flatten()
-        };
+        let of_records = |property: &CStr| self.known_property(Family::Current, property);
         let size = of_records(properties::ESTIMATE_LIVE_DATA_SIZE);
         let outdated_apart = of_records(OUTDATED_APART);
         let records = of_records(properties::ESTIMATE_NUM_KEYS);

@@ -9,7 +9,7 @@ use super::{Budget, Kind};
 use crate::storage::{Family, Floor, floor::is_forgotten};
 
 const KIB: usize = 1 << 10;
-const MIB: usize = 1 << 20;
+pub(super) const MIB: usize = 1 << 20;
 
 /// Maximum number of table files that a database holds open. RocksDB reopens others when they are
 /// read.

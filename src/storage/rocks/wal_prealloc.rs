@@ -12,16 +12,12 @@
 //! wait until the disk has processed tens of millions of freed bytes. So each log gets a second
 //! hard link, under which it is freed piece by piece.
 
-use std::{
-    fs::File,
-    io,
-    path::Path,
-    sync::atomic::{AtomicU64, Ordering},
-};
+use std::{fs::File, io, path::Path};
 
 use rustix::fs::{FallocateFlags, fallocate};
 
 use super::{
+    byte_interval::ByteInterval,
     deferred_delete,
     directory::{logs, reserved_bytes},
 };
@@ -34,12 +30,12 @@ const LOOK_AFTER_BYTES: u64 = 1 << 20;
 #[derive(Debug)]
 pub(super) struct Room {
     /// Bytes written since the last check for a new file.
-    written: AtomicU64,
+    written: ByteInterval<LOOK_AFTER_BYTES>,
 }
 
 impl Default for Room {
     fn default() -> Self {
-        Self { written: AtomicU64::new(LOOK_AFTER_BYTES) }
+        Self { written: ByteInterval::due() }
     }
 }
 
@@ -47,12 +43,10 @@ impl Room {
     /// Counts bytes written to the log in this directory, and regularly checks for a new log file
     /// to extend.
     pub fn note_written(&self, dir: &Path, bytes: usize) {
-        if self.written.fetch_add(bytes as u64, Ordering::Relaxed) < LOOK_AFTER_BYTES {
-            return;
+        if self.written.advance(bytes as u64) {
+            // If the filesystem does not support this, syncs are as slow as without it.
+            let _slower = take(dir);
         }
-        self.written.store(0, Ordering::Relaxed);
-        // If the filesystem does not support this, syncs are as slow as without it.
-        let _slower = take(dir);
     }
 }
 
