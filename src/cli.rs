@@ -300,13 +300,15 @@ pub struct Args {
 }
 
 impl Args {
-    /// Validates the options and returns the configuration.
+    /// Validates the options and returns the configuration. Data that an earlier version has stored
+    /// with etcd's command line are moved into the present layout.
     ///
     /// # Errors
     /// Fails if options contradict each other, or if no node can run with them. Options that only a
     /// first start reads are validated only while the node has no data.
     pub fn into_config(self) -> Result<Config, Fatal> {
-        let config = self.into_config_for_any_member()?;
+        let mut config = self.into_config_for_any_member()?;
+        start::find_member(&mut config)?;
         if !config.has_data() {
             config.check_place()?;
             config.check_first_start()?;

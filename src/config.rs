@@ -23,7 +23,7 @@ pub use listeners::{ClientRules, ListenAddress, Listener, Purpose, Security};
 pub use metastore_ctl::quantity::{
     parse_count, parse_duration, parse_length, parse_port_number, parse_size,
 };
-pub use place::{check_path, printable, stored_members};
+pub use place::{MEMBER, check_path, member_data, printable, stored_members};
 pub use slips::too_short;
 pub use tls::{Side, Tls, TlsPort, TlsVersion, parse_names};
 pub use urls::{
@@ -140,11 +140,12 @@ pub struct Config {
 }
 
 impl Config {
-    /// Returns the node's own directory: `{data-dir}/{id}`, except with etcd's command line.
+    /// Returns the directory of the node's databases and markers: `{data-dir}/{id}`, or the one in
+    /// `member` if etcd's command line is used or has made it.
     pub fn node_dir(&self) -> PathBuf {
         match &self.etcd_member {
             Some(own) => own.dir.clone(),
-            None => self.data_dir.join(self.id.to_string()),
+            None => place::node_dir(&self.data_dir, self.id),
         }
     }
 

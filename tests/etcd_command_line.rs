@@ -6,6 +6,8 @@ mod answers;
 mod authority;
 #[path = "etcd_command_line/deployments.rs"]
 mod deployments;
+#[path = "etcd_command_line/directory.rs"]
+mod directory;
 #[path = "etcd_command_line/files.rs"]
 mod files;
 #[path = "etcd_command_line/flags.rs"]

@@ -41,7 +41,7 @@ pub struct ImportArgs {
     #[arg(value_name = "ETCD_DIR")]
     pub source: PathBuf,
 
-    /// Directory for the converted data; it is created and must not exist.
+    /// Directory for the converted data; it may exist, but must hold no member.
     #[arg(long, env = "METASTORE_DATA_DIR", hide_env = true, value_name = "DIR")]
     pub data_dir: PathBuf,
 

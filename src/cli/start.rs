@@ -5,7 +5,14 @@ use std::{sync::mpsc, thread, time::Duration};
 use slog::{Logger, info, warn};
 
 use super::{Cli, Settings};
-use crate::{config::Config, error::Fatal, logging, run, storage::private};
+use crate::{
+    config::Config,
+    error::Fatal,
+    logging,
+    node::{MemberDir, check_not_restoring, stored_member_id},
+    run,
+    storage::{own_files::RAFT, private},
+};
 
 /// Maximum time for which a start waits until other users have lost access to the files of earlier
 /// versions. An ordinary store needs far less.
@@ -32,6 +39,42 @@ impl Settings {
         };
         outcome.map_err(|fatal| self.explain(fatal))
     }
+}
+
+/// Makes metastore's own command line open the data of a member that was started as etcd, if the
+/// data directory holds no others of this member. Nobody chose that member's id, so the default of
+/// `--id` stands for it.
+pub(super) fn find_member(config: &mut Config) -> Result<(), Fatal> {
+    let numbered = config.data_dir.join(config.id.to_string());
+    if numbered.join(RAFT).exists() {
+        return Ok(());
+    }
+    let dir = MemberDir::new(&config.data_dir)?;
+    let nested = MemberDir::new(&numbered)?;
+    if nested.has_etcd_member() {
+        return nested.settle().map(drop);
+    }
+    if !dir.has_etcd_member() {
+        return [numbered, dir.data()].iter().try_for_each(|target| check_not_restoring(target));
+    }
+    dir.settle()?;
+    let root = config.data_dir.display();
+    match stored_member_id(&dir.data())? {
+        Some(id) if config.id == id || config.id == 1 => config.id = id,
+        Some(id) => {
+            return Err(Fatal::new(
+                format!("{root} holds data of member {id}, not of member {}", config.id),
+                "start it without --id, or give this member another --data-dir",
+            ));
+        }
+        None => {
+            return Err(Fatal::new(
+                format!("the member in {root} has not finished its first start as etcd"),
+                "start it as etcd again, with the same flags",
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Runs the node. All log lines are written when this function returns.

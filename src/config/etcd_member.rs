@@ -14,7 +14,7 @@ pub struct EtcdMember {
     pub name: String,
     /// URLs at which clients reach the member.
     pub client_urls: Vec<String>,
-    /// Directory that holds the member's databases.
+    /// Directory that holds the member's databases and markers.
     pub dir: PathBuf,
     /// Members of the new cluster, at the first start of one of them.
     pub founders: Option<Members>,

@@ -1,5 +1,5 @@
-//! Detects mistyped data directories: paths that no shell has expanded, and data that lie next to
-//! the given directory.
+//! Finds a member's data in the data directory, and detects mistyped ones: paths that no shell has
+//! expanded, and data that lie next to the given directory.
 //!
 //! A mistyped path would create a new, empty store elsewhere. So this module refuses paths that
 //! only a shell understands. It also refuses a first start if an earlier one has stored its data
@@ -15,6 +15,28 @@ use crate::error::Fatal;
 
 /// Ways to write the home directory that a shell would have expanded.
 const HOMES: [&str; 3] = ["~", "$HOME", "${HOME}"];
+
+/// Directory in `--data-dir` that holds everything of a member with etcd's command line.
+pub const MEMBER: &str = "member";
+
+/// Returns the directory of the databases and markers of a member with etcd's command line.
+pub fn member_data(data_dir: &Path) -> PathBuf {
+    data_dir.join(MEMBER).join("metastore")
+}
+
+/// Returns the directory of a member with metastore's own command line. A start as etcd may have
+/// moved its data into `member`, also if that start named `{data-dir}/{id}` as its data directory.
+pub(super) fn node_dir(data_dir: &Path, id: u64) -> PathBuf {
+    let numbered = data_dir.join(id.to_string());
+    if has_member(&numbered) {
+        return numbered;
+    }
+    let moved = [member_data(&numbered), member_data(data_dir)];
+    moved
+        .into_iter()
+        .find(|dir| has_member(dir) || dir.join("member-id").exists())
+        .unwrap_or(numbered)
+}
 
 /// Returns a text for an error message, with control characters escaped and quotes unchanged.
 pub fn printable(text: &str) -> String {
@@ -71,11 +93,19 @@ impl Config {
     pub fn check_place(&self) -> Result<(), Fatal> {
         let dir = self.data_dir.display();
         if has_member(&self.data_dir) {
+            let name = self.data_dir.file_name().and_then(|name| name.to_str());
             let parent = self.data_dir.parent().filter(|parent| !parent.as_os_str().is_empty());
-            return Err(Fatal::new(
-                format!("--data-dir {dir} is the directory of a single member, not its parent"),
-                format!("use --data-dir {}", parent.unwrap_or(Path::new(".")).display()),
-            ));
+            let parent = parent.unwrap_or(Path::new(".")).display();
+            // Only a directory that is named by its id is found from its parent.
+            let remedy = match name.and_then(|name| name.parse::<u64>().ok()) {
+                Some(id) => format!("use --data-dir {parent} with --id {id}"),
+                None => "if it was started as etcd, start it so again; otherwise move it to \
+                         DIR/ID, where ID is the member's id, and name DIR"
+                    .to_owned(),
+            };
+            let what =
+                format!("--data-dir {dir} is the directory of a single member, not its parent");
+            return Err(Fatal::new(what, remedy));
         }
         if let Some(place) = self.mistaken_places().find(|place| self.has_data_in(place)) {
             let place = printable(&place.to_string_lossy());
@@ -101,7 +131,7 @@ impl Config {
     }
 
     fn has_data_in(&self, place: &Path) -> bool {
-        has_member(&place.join(self.id.to_string()))
+        has_member(&node_dir(place, self.id))
     }
 
     /// Returns the directories that earlier versions created for a `--data-dir` with quotes, a line

@@ -307,7 +307,10 @@ impl Config {
     /// Returns the directory for the certificate that this member makes for one of its ports, as in
     /// etcd.
     pub fn fixtures(&self, side: Side) -> PathBuf {
-        self.node_dir().join("fixtures").join(side.name())
+        let own = self.node_dir().join("fixtures");
+        // Charts name etcd's path, which is beside `member`.
+        let is_beside = self.node_dir() == super::member_data(&self.data_dir) && !own.exists();
+        (if is_beside { self.data_dir.join("fixtures") } else { own }).join(side.name())
     }
 
     /// Refuses an https peer URL of this member if it has no certificate.

@@ -9,6 +9,7 @@
 //! {data-dir}/{id}/listed-url       this member's peer URL as last given in its flags
 //! ```
 //!
+//! With etcd's command line, `{data-dir}/member/metastore` takes the place of `{data-dir}/{id}`.
 //! State directories other than the live one, and all snapshots, are deleted at start.
 
 use std::{
@@ -29,6 +30,7 @@ use crate::{
     proto::LogPosition,
     raftlog,
     storage::{
+        own_files::{self, RAFT, SNAP},
         removal,
         rocks::{Budget, Kind, RocksEngine, create_directory, sync_directory},
         sums,
@@ -79,7 +81,7 @@ impl DataDir {
     /// # Errors
     /// When it cannot be created, or its disk has too little free space.
     pub fn open(root: PathBuf) -> Result<Self, Fatal> {
-        create_directory(&root.join("snap")).map_err(|e| {
+        create_directory(&root.join(SNAP)).map_err(|e| {
             Fatal::new(
                 format!("cannot create the data directory {}: {e}", root.display()),
                 "check that it can be written, or name another with --data-dir",
@@ -108,7 +110,7 @@ impl DataDir {
     }
 
     pub fn open_raft(&self) -> Result<RocksEngine, Fatal> {
-        RocksEngine::open(&self.root.join("raft"), Kind::Raft, &self.budget)
+        RocksEngine::open(&self.root.join(RAFT), Kind::Raft, &self.budget)
     }
 
     /// Opens the existing state database `name` at start. If it was received as a snapshot and
@@ -156,23 +158,17 @@ impl DataDir {
     }
 
     pub fn snap(&self) -> PathBuf {
-        self.root.join("snap")
+        self.root.join(SNAP)
     }
 
     /// Deletes the leftovers of a crash: all state directories except the live one, and every
-    /// snapshot.
+    /// snapshot. Other people's files stay.
     pub fn sweep(&self, live: Option<&str>) -> Result<(), Fatal> {
-        for entry in list(&self.root)? {
-            let name = entry.file_name().map(|name| name.to_string_lossy().into_owned());
-            let name = name.unwrap_or_default();
-            if name.starts_with("state-") && live != Some(name.as_str()) {
-                remove(&entry)?;
-            }
-        }
-        for entry in list(&self.snap())? {
-            remove(&entry)?;
-        }
-        Ok(())
+        let unreadable = |cause| Fatal::storage(format!("list {}", self.root.display()), cause);
+        let mut leftovers = own_files::states(&self.root).map_err(unreadable)?;
+        leftovers.retain(|state| !live.is_some_and(|live| state.ends_with(live)));
+        leftovers.extend(own_files::snapshots(&self.root).map_err(unreadable)?);
+        leftovers.iter().try_for_each(|path| remove(path))
     }
 
     /// Returns a new snapshot with a unique directory name. The caller makes its content.
@@ -218,15 +214,6 @@ impl DataDir {
             .map_err(|e| Fatal::storage(format!("rename {}", dir.display()), e))?;
         sync_directory(&self.root)
     }
-}
-
-fn list(dir: &Path) -> Result<Vec<PathBuf>, Fatal> {
-    let unreadable = |e| Fatal::storage(format!("list {}", dir.display()), e);
-    let mut paths = Vec::new();
-    for entry in fs::read_dir(dir).map_err(unreadable)? {
-        paths.push(entry.map_err(unreadable)?.path());
-    }
-    Ok(paths)
 }
 
 /// Deletes a directory or a file, if it exists.

@@ -28,6 +28,7 @@
 //! | `lineage` | keeps apart two clusters that were founded with the same ids |
 //! | `markers` | small files with facts about this member alone |
 //! | `data_dir` | layout of the data directory |
+//! | `member_dir` | the directory `member` of etcd's command line, and the moves into it |
 //! | `closing` | ends long-lived streams before a shutdown |
 
 mod applied;
@@ -43,6 +44,7 @@ mod lease;
 mod lineage;
 mod log_thread;
 mod markers;
+mod member_dir;
 mod overview;
 mod poller;
 mod raft_task;
@@ -89,11 +91,14 @@ use crate::{
 
 pub use etcd_member::stored_member_id;
 pub use handle::Handle;
+pub use member_dir::MemberDir;
 pub use overview::Overview;
 pub use role::Leadership;
 pub use start::{
     interfaces::main_address,
-    restored::{check_no_restore, create_complete, found_imported, found_restored},
+    restored::{
+        check_no_restore, check_not_restoring, create_complete, found_imported, found_restored,
+    },
 };
 pub use watch::control::{WatchControl, WatchNotices};
 

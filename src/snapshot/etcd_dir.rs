@@ -3,7 +3,7 @@
 mod wal;
 
 use std::{
-    fs::{self, File},
+    fs::File,
     path::{Path, PathBuf},
 };
 
@@ -15,12 +15,9 @@ use crate::{
     config::{check_path, member_urls},
     error::Fatal,
     machine::{self, Imported, Revisions},
-    node,
+    node::{self, MemberDir},
     proto::{Member, Members, split_urls},
-    storage::{
-        bolt::{Pair, Reader},
-        rocks::sync_directory,
-    },
+    storage::bolt::{Pair, Reader},
 };
 
 use wal::Wal;
@@ -35,7 +32,7 @@ pub struct Import {
     pub source: PathBuf,
     /// Directory of etcd's log, if that is not in `source`.
     pub wal_dir: Option<PathBuf>,
-    /// Directory to create.
+    /// Data directory for the converted data. It may exist, but must hold no member.
     pub data_dir: PathBuf,
 }
 
@@ -44,13 +41,19 @@ impl Import {
     ///
     /// # Errors
     /// Fails if etcd runs, if its files are damaged, if its log has writes that its database lacks,
-    /// if the new directory exists, or if the disk refuses a write.
+    /// if the new directory holds a member, or if the disk refuses a write.
     pub fn run(self) -> Result<Report, Fatal> {
         check_path("the directory", &self.source)?;
         check_path("--data-dir", &self.data_dir)?;
+        let own = MemberDir::new(&self.source)?;
+        if own.has_own_data() && !own.has_etcd_data() {
+            let what = format!("{} holds data of metastore, not of etcd", self.source.display());
+            return Err(Fatal::new(what, "start the member on it; it needs no import"));
+        }
+        own.check_unmixed(false)?;
         let source = EtcdDir::open(&self.source, self.wal_dir.as_deref())?;
         let (members, Imported { revision, keys, leases, .. }) =
-            node::create_complete(&self.data_dir, |dir| source.import_to(dir))?;
+            MemberDir::new(&self.data_dir)?.create(|dir| source.import_to(dir))?;
         let names: Vec<_> = members.members.iter().map(|member| member.name.as_str()).collect();
         let dir = self.data_dir.display();
         Ok(format!(
@@ -113,21 +116,13 @@ impl EtcdDir {
         self.wal.is_unused()
     }
 
-    /// Imports the directory into itself. Returns the path to which etcd's files were moved. That
-    /// happens last, so the next start repeats an interrupted conversion.
+    /// Imports the directory into itself. Returns the path to which etcd's database was moved. The
+    /// next start repeats or finishes an interrupted conversion.
     ///
     /// # Errors
     /// Fails if the files are damaged, or if metastore has used the directory already.
     pub fn convert(self) -> Result<PathBuf, Fatal> {
-        self.import_to(&self.root)?;
-        let (from, mut to) = (self.root.join("member"), self.root.join("member.imported"));
-        while to.exists() {
-            to.as_mut_os_string().push("+");
-        }
-        fs::rename(&from, &to)
-            .map_err(|cause| Fatal::storage(format!("rename {}", from.display()), cause))?;
-        sync_directory(&self.root)?;
-        Ok(to)
+        MemberDir::new(&self.root)?.convert(|dir| self.import_to(dir).map(drop))
     }
 
     fn import_to(&self, dir: &Path) -> Result<(Members, Imported), Fatal> {

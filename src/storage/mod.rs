@@ -11,6 +11,7 @@ pub mod bolt;
 mod floor;
 pub mod keys;
 pub mod memory;
+pub mod own_files;
 mod paced;
 mod pending;
 pub mod private;

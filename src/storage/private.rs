@@ -12,13 +12,10 @@ use std::{
     path::Path,
 };
 
+use super::own_files;
+
 /// Permission bits of the group and of all others.
 const OTHERS: u32 = 0o077;
-
-/// Prefixes of the names at the top of a member's directory. An administrator may have put these on
-/// another disk, behind a symbolic link. Any other link leads to files that do not belong to the
-/// member.
-const OWN: [&str; 4] = ["raft", "snap", "state-", "watermark"];
 
 /// Sets the umask, so that the process creates files with mode 600 and directories with 700 from
 /// now on. All threads share the umask, so call this before starting the first one.
@@ -27,9 +24,9 @@ pub fn create_for_owner_only() {
     let _previous = unsafe { libc::umask(OTHERS as libc::mode_t) };
 }
 
-/// Removes the permissions of group and others from a member's directory and its content, which
-/// earlier versions created with them. Does the same to the parent directory if that holds only
-/// members.
+/// Removes the permissions of group and others from a member's directory and its own files, which
+/// earlier versions created with them. Such a version has also made the parent directory, if that
+/// holds only members. Other people's files keep their permissions.
 ///
 /// Starts with the directory itself, which blocks access to everything below. The rest may take
 /// seconds for a hundred thousand files, and may run while the node uses them.
@@ -44,41 +41,46 @@ pub fn close_to_others(root: &Path) -> io::Result<()> {
         }
         found => found?,
     };
-    let closed = close(root, &metadata).and(close_below(root, true));
-    if let Some(parent) = root.parent().filter(|parent| holds_only_members(parent)) {
+    let mut closed = close(root, &metadata);
+    if metadata.mode() & OTHERS != 0
+        && let Some(parent) = root.parent().filter(|parent| holds_only_members(parent))
+    {
         // Ignores errors, because the parent directory exposes only names, and may belong to an
         // administrator.
         let _stays_open = fs::metadata(parent).and_then(|metadata| close(parent, &metadata));
     }
+    // Follows links here, because an administrator may have put a database on another disk.
+    let snap = root.join(own_files::SNAP);
+    closed = closed.and(unless_gone(fs::metadata(&snap).and_then(|found| close(&snap, &found))));
+    for path in [own_files::lasting(root)?, own_files::snapshots(root)?].concat() {
+        let tree = fs::metadata(&path).and_then(|metadata| close_tree(&path, &metadata));
+        closed = closed.and(unless_gone(tree));
+    }
     closed
 }
 
-fn close_below(dir: &Path, is_top: bool) -> io::Result<()> {
-    let mut closed = Ok(());
-    for entry in fs::read_dir(dir)? {
-        let entry = entry?;
-        let path = entry.path();
-        let mut metadata = match entry.metadata() {
-            // The node has deleted the file meanwhile.
-            Err(e) if e.kind() == ErrorKind::NotFound => continue,
-            found => found?,
-        };
-        if metadata.is_symlink() {
-            let name = entry.file_name();
-            let is_own = OWN.iter().any(|own| name.to_string_lossy().starts_with(own));
-            if !is_top || !is_own {
-                continue;
-            }
-            metadata = fs::metadata(&path)?;
-        }
-        closed = closed.and(close(&path, &metadata));
-        if metadata.is_dir() {
-            let below = close_below(&path, false);
-            let is_gone = below.as_ref().is_err_and(|e| e.kind() == ErrorKind::NotFound);
-            closed = closed.and(if is_gone { Ok(()) } else { below });
+/// Closes a file, or a directory with its content. Links in there lead to other people's files.
+fn close_tree(path: &Path, metadata: &Metadata) -> io::Result<()> {
+    if metadata.is_symlink() {
+        return Ok(());
+    }
+    let mut closed = close(path, metadata);
+    if metadata.is_dir() {
+        for entry in fs::read_dir(path)? {
+            let entry = entry?;
+            let below = entry.metadata().and_then(|metadata| close_tree(&entry.path(), &metadata));
+            closed = closed.and(unless_gone(below));
         }
     }
     closed
+}
+
+/// Ignores the error about a file that the node has deleted meanwhile.
+fn unless_gone(outcome: io::Result<()>) -> io::Result<()> {
+    match outcome {
+        Err(cause) if cause.kind() == ErrorKind::NotFound => Ok(()),
+        other => other,
+    }
 }
 
 fn close(path: &Path, metadata: &Metadata) -> io::Result<()> {
@@ -86,10 +88,7 @@ fn close(path: &Path, metadata: &Metadata) -> io::Result<()> {
     if mode & OTHERS == 0 {
         return Ok(());
     }
-    match fs::set_permissions(path, Permissions::from_mode(mode & !OTHERS)) {
-        Err(e) if e.kind() == ErrorKind::NotFound => Ok(()),
-        closed => closed,
-    }
+    fs::set_permissions(path, Permissions::from_mode(mode & !OTHERS))
 }
 
 /// Returns whether a directory holds only directories of members that belong to its owner. These
@@ -127,7 +126,7 @@ mod tests {
         for dir in [&root.join("raft"), &other_disk.join("deep")] {
             fs::create_dir_all(dir).unwrap();
         }
-        let (log, linked) = (root.join("raft/000004.log"), other_disk.join("1.sst"));
+        let (log, linked) = (root.join("raft/000004.log"), other_disk.join("000001.sst"));
         for file in [&log, &linked] {
             fs::write(file, "data").unwrap();
             set(file, 0o644);
@@ -136,6 +135,9 @@ mod tests {
         let foreign = home.path().join("foreign");
         fs::write(&foreign, "").unwrap();
         set(&foreign, 0o644);
+        let output = root.join("member.log");
+        fs::write(&output, "").unwrap();
+        set(&output, 0o644);
         symlink(&foreign, root.join("notes")).unwrap();
         for dir in [&store, &root, &root.join("raft"), &other_disk] {
             set(dir, 0o2755);
@@ -148,6 +150,12 @@ mod tests {
         }
         assert_eq!((mode(&log), mode(&linked)), (0o600, 0o600));
         assert_eq!((mode(&foreign), mode(home.path())), (0o644, 0o755));
+        assert_eq!(mode(&output), 0o644);
+
+        // The administrator has made this one, or has opened it on purpose.
+        set(&store, 0o755);
+        close_to_others(&root).unwrap();
+        assert_eq!(mode(&store), 0o755);
     }
 
     #[test]

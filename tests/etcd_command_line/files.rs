@@ -1,6 +1,6 @@
 //! Starts from restored and imported directories, and the version in snapshots.
 
-use std::{fs, process::Command};
+use std::{fs, net::TcpListener, process::Command};
 
 use nix::{
     sys::signal::{Signal, kill},
@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// Returns the first of these programs that is installed. Reports the test as skipped if none is.
-fn installed(programs: &[&'static str]) -> Option<&'static str> {
+pub fn installed(programs: &[&'static str]) -> Option<&'static str> {
     let found = programs.iter().find(|name| Command::new(name).arg("--help").output().is_ok());
     if found.is_none() {
         skipped("directories of etcd", &format!("{} is not installed", programs[0]));
@@ -25,7 +25,7 @@ fn installed(programs: &[&'static str]) -> Option<&'static str> {
 }
 
 /// Saves the snapshots `old` and `new`, each with its name as the value of `key`.
-async fn save_two(site: &Site) {
+pub async fn save_two(site: &Site) {
     let _source = site.serve(3, &[]).await;
     for name in ["old", "new"] {
         site.endpoint(3).put("key", name).await;
@@ -38,6 +38,12 @@ async fn a_directory_that_metastore_restored_starts() {
     let site = Site::new();
     save_two(&site).await;
     site.snapshot("restore new --data-dir m0.etcd").expect("restore");
+    // The URL of the flags counts even if the start that moved the data has failed.
+    let address = site.peer_url(0).replace("http://", "");
+    let taken = TcpListener::bind(&address).expect("take the peer port");
+    site.refuses(0, &[], &address).await;
+    drop(taken);
+    assert!(!site.place.path("m0.etcd/1").exists());
     let _restored = site.serve(0, &[]).await;
     assert_eq!(site.endpoint(0).get("key").await.as_deref(), Some("new"));
     eventually("the name and the URL from the flags", async || {
@@ -78,12 +84,13 @@ async fn directories_that_etcdutl_restored_start_only_from_the_same_snapshot() {
 
     drop(joined);
     restore(2, "old", "later");
+    fs::remove_dir_all(site.place.path("empty/member")).expect("wipe the member");
     fs::rename(site.place.path("later/member"), site.place.path("empty/member")).expect("move");
-    site.refuses(2, &["--data-dir=empty"], "holds data of metastore, and restored data").await;
+    site.refuses(2, &["--data-dir=empty"], "the cluster started from other data").await;
 }
 
 /// Starts a real etcd that writes its database only when it must.
-async fn real_etcd(site: &Site) -> Running {
+pub async fn real_etcd(site: &Site) -> Running {
     let mut command = Command::new("etcd");
     command.args(site.flags(0)).args([&site.cluster(1), "--backend-batch-interval=1h"]);
     command.current_dir(site.place.path(""));
@@ -129,7 +136,9 @@ async fn a_used_directory_of_etcd_is_refused_and_imported_without_a_loss() {
     kill(Pid::from_raw(stopped.0.id().cast_signed()), Signal::SIGTERM).expect("stop etcd");
     stopped.0.wait().expect("etcd ends");
     site.refuses(0, &[], "metastore snapshot import m0.etcd").await;
+    fs::create_dir_all(site.place.path("new/lost+found")).expect("a mounted volume");
     assert!(import().expect("import").contains("[\"m0\"]"));
+    assert!(import().is_err_and(|text| text.contains("holds a member")));
     let _imported = site.serve(0, &["--data-dir=new"]).await;
     assert_eq!(contents(&site).await, before);
 }

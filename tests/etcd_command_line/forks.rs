@@ -88,7 +88,8 @@ async fn a_wiped_sole_founder_ends_when_its_cluster_calls() {
     site.refuses(0, &[], "has already been bootstrapped").await;
     drop(second);
     site.refuses(0, &[], "has already been bootstrapped").await;
-    fs::remove_file(site.place.path("m0.etcd/founded-twice")).expect("follow the advice");
+    fs::remove_file(site.place.path("m0.etcd/member/metastore/founded-twice"))
+        .expect("follow the advice");
     site.serve(0, &[]).await;
 }
 
@@ -101,7 +102,7 @@ async fn an_interrupted_import_restore_or_force_prevents_a_plain_start() {
         fs::remove_dir(site.place.path(partial)).expect("follow the advice");
     }
     drop(site.serve(0, &[]).await);
-    fs::write(site.place.path("m0.etcd/forcing"), "").expect("write the marker");
+    fs::write(site.place.path("m0.etcd/member/metastore/forcing"), "").expect("write the marker");
     site.refuses(0, &[], "was interrupted").await;
     drop(site.serve(0, &[FORCE]).await);
     site.serve(0, &[]).await;
@@ -111,7 +112,7 @@ async fn an_interrupted_import_restore_or_force_prevents_a_plain_start() {
 async fn a_force_does_not_commit_the_removal_of_its_own_member() {
     let site = Site::new();
     drop(found(&site, [0, 1], "value").await);
-    let dir = site.place.path("m0.etcd/raft");
+    let dir = site.place.path("m0.etcd/member/metastore/raft");
     let open = || RocksEngine::open(&dir, Kind::Raft, &Budget::default()).expect("open the log");
     let log = Recovered::read(&open()).expect("read the log");
     let op = Op::RemoveMember(RemoveMember { id: log.identity.expect("a member").member_id });
@@ -127,7 +128,7 @@ async fn a_force_does_not_commit_the_removal_of_its_own_member() {
     LogWriter::new(open(), &log).write(&[persist]).expect("append");
     site.refuses(0, &[FORCE], "its own uncommitted removal").await;
     assert_eq!(Recovered::read(&open()).expect("read the log").hard_state, log.hard_state);
-    assert!(!site.place.path("m0.etcd/forcing").exists());
+    assert!(!site.place.path("m0.etcd/member/metastore/forcing").exists());
 }
 
 /// The fixture is the first of two founders, with its `member-id` and `lineage`.

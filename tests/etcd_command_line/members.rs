@@ -23,7 +23,7 @@ async fn remove(site: &Site, member: &Value) -> Value {
 async fn ids_are_those_of_etcd_and_outlast_other_flags() {
     let site = Site::new();
     let first = site.serve(0, &["--initial-advertise-peer-urls=http://localhost:2380"]).await;
-    assert!(site.place.path("m0.etcd/raft").is_dir());
+    assert!(site.place.path("m0.etcd/member/metastore/raft").is_dir());
     drop(first);
     let clients = "--advertise-client-urls=http://127.0.0.3:1,http://127.0.0.2:1";
     let flags = ["--name=new", "--data-dir=m0.etcd", "--initial-cluster=x", EXISTING, clients];

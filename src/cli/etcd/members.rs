@@ -7,12 +7,9 @@ use std::path::Path;
 
 use super::given::Given;
 use crate::{
-    config::{
-        ClusterEntry, Config, EtcdMember, is_unspecified, member_urls, split_url, stored_members,
-        url_like,
-    },
+    config::{ClusterEntry, Config, EtcdMember, is_unspecified, member_urls, split_url, url_like},
     error::Fatal,
-    node::{check_no_restore, main_address, stored_member_id},
+    node::{MemberDir, check_no_restore, main_address, stored_member_id},
     proto::Members,
     snapshot::EtcdDir,
 };
@@ -22,26 +19,30 @@ use initial::Initial;
 /// Flag with this member's peer URLs.
 const PEER_URLS: &str = "initial-advertise-peer-urls";
 
-/// Adds the member's identity to a configuration. Converts a directory that etcdutl has restored,
-/// and asks the running cluster if the member joins one.
+/// Adds the member's identity to a configuration. Brings its data into `member`, converts a
+/// directory that etcdutl has restored, and asks the running cluster if the member joins one.
 pub(super) fn identify(given: &mut Given, config: &mut Config) -> Result<(), Fatal> {
-    let mut own = settings(given, &config.data_dir)?;
-    adopt_restored(given, &own.dir)?;
+    let dir = MemberDir::new(&config.data_dir)?;
+    let mut own = settings(given, &dir.data())?;
+    if dir.has_etcd_data() {
+        adopt_restored(given, &dir, &config.data_dir)?;
+    }
+    if dir.settle()? {
+        given.warnings.push(format!("moved the data of this member to {}", own.dir.display()));
+    }
     config.cluster.clear();
-    match (stored_member_id(&own.dir)?, &stored_members(&own.dir)[..]) {
-        (Some(id), []) => config.id = id,
-        // metastore's own layout, which `metastore snapshot restore` makes too.
-        (None, &[id]) => {
+    match stored_member_id(&own.dir)? {
+        Some(id) => {
             config.id = id;
-            own.dir.push(id.to_string());
-            if given.get(PEER_URLS).is_some() {
+            if dir.takes_url_from_flags() && given.get(PEER_URLS).is_some() {
                 let urls = checked(PEER_URLS, &split(given.value(PEER_URLS)))?;
                 config.cluster.extend(urls.into_iter().take(1).map(|url| ClusterEntry { id, url }));
             }
         }
-        (None, []) => own.founders = first_start(given, config)?,
-        _ => return Err(ambiguous(&own.dir)),
+        None => own.founders = first_start(given, config)?,
     }
+    // Only now, because installers take `member` as the sign that a member has found its cluster.
+    dir.keep_etcd_out()?;
     config.etcd_member = Some(own);
     Ok(())
 }
@@ -92,13 +93,7 @@ fn first_start(given: &Given, config: &mut Config) -> Result<Option<Members>, Fa
 
 /// Converts etcd's files if they come straight from a restore. Refuses those of a member that has
 /// run: its peers may still be etcd, and the way back must stay open.
-fn adopt_restored(given: &mut Given, dir: &Path) -> Result<(), Fatal> {
-    if !dir.join("member").exists() {
-        return Ok(());
-    }
-    if !stored_members(dir).is_empty() {
-        return Err(ambiguous(dir));
-    }
+fn adopt_restored(given: &mut Given, member: &MemberDir, dir: &Path) -> Result<(), Fatal> {
     let wal_dir = given.get("wal-dir").filter(|dir| !dir.is_empty());
     let cause = match EtcdDir::open(dir, wal_dir.map(Path::new)) {
         Ok(files) if files.is_unused() => {
@@ -110,6 +105,7 @@ fn adopt_restored(given: &mut Given, dir: &Path) -> Result<(), Fatal> {
         Ok(_) => String::new(),
         Err(fatal) => format!(" ({})", fatal.what),
     };
+    member.check_unmixed(false)?;
     let (dir, wal_dir) = (dir.display(), wal_dir.map(|dir| format!(" --wal-dir {dir}")));
     Err(Fatal::new(
         format!("{dir} holds the data of an etcd, which has another format{cause}"),
@@ -118,11 +114,6 @@ fn adopt_restored(given: &mut Given, dir: &Path) -> Result<(), Fatal> {
             wal_dir.unwrap_or_default()
         ),
     ))
-}
-
-fn ambiguous(dir: &Path) -> Fatal {
-    let what = format!("{} holds the data of more than one member", dir.display());
-    Fatal::new(what, "give each member a --data-dir of its own")
 }
 
 /// Returns the URLs in a flag. Without the flag, a listener on all addresses is advertised with the

@@ -6,11 +6,12 @@ use std::{
 };
 
 use crate::{
+    config::member_data,
     error::Fatal,
     machine::{self, StateMachine},
     node::{data_dir::DataDir, etcd_member::store_member_id},
     proto::{Founder, FoundingRecord, Identity, Members},
-    raftlog::{self, FOUNDING_POSITION, Recovered},
+    raftlog::{self, FOUNDING_POSITION},
     storage::rocks::{RocksEngine, create_directory, sync_directory},
 };
 
@@ -20,7 +21,7 @@ use crate::{
 /// nothing behind.
 ///
 /// # Errors
-/// When `root` exists, when an earlier attempt was killed and left its directory, when the disk
+/// When `root` holds files, when an earlier attempt was killed and left its directory, when the disk
 /// fails, and any error of `fill`.
 pub fn found_restored<T, E: From<Fatal>>(
     root: &Path,
@@ -59,7 +60,9 @@ pub fn create_complete<T, E: From<Fatal>>(
 ) -> Result<T, E> {
     // Drops a trailing slash.
     let root = root.components().as_path();
-    if root.try_exists().map_err(|e| unusable(root, e))? {
+    // An empty directory is replaced.
+    let is_empty = fs::read_dir(root).is_ok_and(|mut entries| entries.next().is_none());
+    if !is_empty && root.try_exists().map_err(|e| unusable(root, e))? {
         let what = format!("the data directory {} exists already", root.display());
         return Err(Fatal::new(what, "name another --data-dir, or move it away").into());
     }
@@ -75,28 +78,40 @@ fn partial_dir(root: &Path) -> PathBuf {
     PathBuf::from(name)
 }
 
-/// Checks that a directory without a member is not the target of an unfinished import or restore.
+/// Checks that a `--data-dir` without a member is not the target of an unfinished import or restore.
 ///
 /// # Errors
 /// When it is. A start would found an empty cluster in place of the expected data.
 pub fn check_no_restore(dir: &Path) -> Result<(), Fatal> {
-    let inside = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
-    let inside = inside.filter(|path| path.extension().is_some_and(|end| end == "restoring"));
-    match inside.chain([partial_dir(dir)]).find(|path| path.exists()) {
-        None => Ok(()),
-        Some(path) => Err(Fatal::new(
-            format!("{} exists: an import or restore is under way or was killed", path.display()),
-            "wait for it, or delete that directory and repeat it",
-        )),
-    }
+    let inside = fs::read_dir(dir).into_iter().flatten().flatten().filter_map(|entry| {
+        let id: u64 = entry.file_name().to_str()?.strip_suffix(".restoring")?.parse().ok()?;
+        Some(dir.join(id.to_string()))
+    });
+    // Earlier versions imported beside the `--data-dir`.
+    let mut targets = inside.chain([member_data(dir), dir.to_owned()]);
+    targets.try_for_each(|target| check_not_restoring(&target))
 }
 
-/// Makes `dir` the data directory of the member `id` among these founders, for etcd's command line.
-/// `fill` writes the data to its state database. Replaces the result of an earlier call, unless that
-/// member has taken part in its cluster since.
+/// Checks that no import or restore has begun to make the directory `root`.
 ///
 /// # Errors
-/// When it has, when the disk fails, and any error of `fill`.
+/// As [`check_no_restore`].
+pub fn check_not_restoring(root: &Path) -> Result<(), Fatal> {
+    let partial = partial_dir(root);
+    if !partial.is_dir() {
+        return Ok(());
+    }
+    Err(Fatal::new(
+        format!("{} exists: an import or restore is under way or was killed", partial.display()),
+        "wait for it, or delete that directory and repeat it",
+    ))
+}
+
+/// Makes the new directory `dir` that of the member `id` among these founders, for etcd's command
+/// line. `fill` writes the data to its state database.
+///
+/// # Errors
+/// When the disk fails, and any error of `fill`.
 pub fn found_imported<T>(
     dir: &Path,
     id: u64,
@@ -105,16 +120,6 @@ pub fn found_imported<T>(
 ) -> Result<T, Fatal> {
     let data_dir = DataDir::open(dir.to_owned())?;
     let raft = data_dir.open_raft()?;
-    // The watermark appears with the first election, and outlasts damage to the database.
-    if Recovered::read(&raft)?.hard_state.term > FOUNDING_POSITION.term
-        || data_dir.watermark().exists()
-    {
-        return Err(Fatal::new(
-            format!("{} holds data of metastore, and restored data in `member`", dir.display()),
-            "move `member` away to keep the former, or everything else to start from the latter",
-        ));
-    }
-    data_dir.sweep(None)?;
     let name = raftlog::state_dir(FOUNDING_POSITION.index);
     let engine = data_dir.create_state(&name)?;
     let filled = fill(&engine)?;
@@ -180,6 +185,7 @@ fn unusable(dir: &Path, cause: std::io::Error) -> Fatal {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::raftlog::Recovered;
 
     #[test]
     fn a_failed_restore_leaves_no_files() {

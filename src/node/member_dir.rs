@@ -1,0 +1,336 @@
+//! The directory `member`, which holds all data of a member with etcd's command line.
+//!
+//! ```text
+//! {data-dir}/member/metastore/   databases and markers; see `data_dir`
+//! {data-dir}/member/snap/db/     stand-in for etcd's database
+//! {data-dir}/member/wal/*.wal/   stand-in for etcd's log
+//! ```
+//!
+//! Scripts for etcd delete, swap and look for `member`, so nothing lies outside of it. The stand-ins
+//! are directories: etcd cannot open them and ends, and so does a script that copies the database.
+//!
+//! Data reach `member/metastore` from three other places. Each way ends with one rename, and
+//! [`MemberDir::settle`] derives the steps that are left from the files alone. So a start after a
+//! crash goes on where the last one ended.
+//!
+//! | place | made by | way |
+//! |---|---|---|
+//! | `{data-dir}` itself | earlier versions | file by file into `metastore.moving` |
+//! | `{data-dir}/{id}` | metastore's own command line and restore | as a whole |
+//! | `member/snap/db` | `etcdutl snapshot restore` | converted in `metastore.converting` |
+
+mod step;
+#[cfg(test)]
+mod tests;
+
+use std::{
+    fs::{self, File},
+    path::{Path, PathBuf},
+};
+
+use rustix::{
+    fs::{FlockOperation, fcntl_lock, flock},
+    io::Errno,
+};
+
+use super::{data_dir::DataDir, etcd_member::stored_member_id, start::restored::create_complete};
+use crate::{
+    config::{MEMBER, member_data, stored_members},
+    error::Fatal,
+    raftlog::{FOUNDING_POSITION, Recovered},
+    storage::own_files::{self, RAFT, SNAP, holds_member},
+};
+
+use step::Step;
+
+/// etcd's database, below `member`. Every version opens it before it reads or creates a log.
+const ETCD_DATABASE: &str = "snap/db";
+
+/// Stand-in for etcd's log, below `member`. No file of etcd has this sequence number.
+const WAL_STAND_IN: &str = "wal/ffffffffffffffff-0000000000000000.wal";
+
+/// Name of etcd's database once it is converted. Moving it there commits the conversion.
+const IMPORTED: &str = "imported.db";
+
+/// Marker of data that came from `{data-dir}/{id}`.
+const URL_FROM_FLAGS: &str = "url-from-flags";
+
+/// The directory `member` in a `--data-dir`.
+#[derive(Debug, Clone)]
+pub struct MemberDir {
+    /// The `--data-dir`.
+    root: PathBuf,
+}
+
+impl MemberDir {
+    /// Looks at a `--data-dir`, which need not exist.
+    ///
+    /// # Errors
+    /// When the path leads into `member`. A start would found an empty cluster there.
+    pub fn new(root: &Path) -> Result<Self, Fatal> {
+        for above in [root.to_owned(), root.join("..")] {
+            if above.join(ETCD_DATABASE).is_dir() && above.join(WAL_STAND_IN).is_dir() {
+                return Err(Fatal::new(
+                    format!("--data-dir {} is a part of a data directory", root.display()),
+                    "name the directory that contains `member`",
+                ));
+            }
+        }
+        Ok(Self { root: root.to_owned() })
+    }
+
+    /// Returns the directory of the databases and markers.
+    pub fn data(&self) -> PathBuf {
+        member_data(&self.root)
+    }
+
+    fn member(&self) -> PathBuf {
+        self.root.join(MEMBER)
+    }
+
+    fn moving(&self) -> PathBuf {
+        self.data().with_extension("moving")
+    }
+
+    fn converting(&self) -> PathBuf {
+        self.data().with_extension("converting")
+    }
+
+    /// Returns whether `member` holds data of metastore, or the first files of a move.
+    fn has_arrived(&self) -> bool {
+        is_filled(&self.data()) || self.moving().exists() || self.is_converted()
+    }
+
+    fn is_converted(&self) -> bool {
+        self.converting().join(IMPORTED).exists()
+    }
+
+    /// Returns the ids of the members in `{data-dir}/{id}`.
+    fn numbered(&self) -> Vec<u64> {
+        let mut ids = stored_members(&self.root);
+        ids.retain(|id| holds_member(&self.root.join(id.to_string())));
+        ids
+    }
+
+    /// Returns whether there are data of metastore, in any layout.
+    pub fn has_own_data(&self) -> bool {
+        self.has_arrived() || holds_member(&self.root) || !self.numbered().is_empty()
+    }
+
+    /// Returns whether `member` holds files of a real etcd.
+    pub fn has_etcd_data(&self) -> bool {
+        let is_log = |path: PathBuf| path.is_file() && path.extension() == Some("wal".as_ref());
+        let mut logs = fs::read_dir(self.member().join("wal")).into_iter().flatten().flatten();
+        // A conversion leaves the log of the restore where it is.
+        self.member().join(ETCD_DATABASE).is_file()
+            || (!self.has_arrived() && logs.any(|entry| is_log(entry.path())))
+    }
+
+    /// Refuses files of etcd beside data of metastore. Either may hold the only copy of a write.
+    /// `is_restored` says that etcd's files come straight from a restore.
+    ///
+    /// # Errors
+    /// When there are both.
+    pub fn check_unmixed(&self, is_restored: bool) -> Result<(), Fatal> {
+        if !self.has_etcd_data() || !self.has_own_data() {
+            return Ok(());
+        }
+        let root = self.root.display();
+        let theirs =
+            if self.has_arrived() { self.member().join(ETCD_DATABASE) } else { self.member() };
+        let theirs = theirs.display();
+        Err(if is_restored {
+            Fatal::new(
+                format!("{root} holds data of metastore, and restored data in {theirs}"),
+                format!(
+                    "move {theirs} away to keep the former, or restore into an empty directory"
+                ),
+            )
+        } else {
+            Fatal::new(
+                format!("{root} holds data of metastore, and an etcd was started on it later"),
+                format!("move {theirs} away and start again; it has only the writes to that etcd"),
+            )
+        })
+    }
+
+    /// Returns whether the data came from `{data-dir}/{id}`. `metastore snapshot restore` knows no
+    /// flags of etcd, so such a member takes its peer URL from the flags of its start.
+    pub fn takes_url_from_flags(&self) -> bool {
+        self.data().join(URL_FROM_FLAGS).exists()
+    }
+
+    /// Returns whether a member with etcd's command line has left data here. `{data-dir}/{id}` of
+    /// metastore's own command line, named by mistake, does not count.
+    pub fn has_etcd_member(&self) -> bool {
+        let name = self.root.file_name().and_then(|name| name.to_str()?.parse::<u64>().ok());
+        let id = stored_member_id(&self.root).ok().flatten();
+        self.has_arrived() || (id.is_some() && id != name && holds_member(&self.root))
+    }
+
+    /// Moves data of metastore into `member`, if they are elsewhere. Returns whether it did.
+    ///
+    /// # Errors
+    /// When there are data of several members or of etcd too, when another process uses the data,
+    /// or when the disk refuses.
+    pub fn settle(&self) -> Result<bool, Fatal> {
+        self.check_unmixed(false)?;
+        let steps = self.steps()?;
+        if steps.is_empty() {
+            return Ok(false);
+        }
+        let numbered = self.numbered().into_iter().map(|id| self.root.join(id.to_string()));
+        let sources = numbered.chain([self.root.clone()]).filter(|dir| holds_member(dir));
+        let _locks = sources.map(|dir| lock_database(&dir)).collect::<Result<Vec<_>, _>>()?;
+        steps.iter().try_for_each(Step::run)?;
+        Ok(true)
+    }
+
+    /// Returns the steps that are left until the data are in their place.
+    fn steps(&self) -> Result<Vec<Step>, Fatal> {
+        let is_flat = self.moving().exists() || holds_member(&self.root);
+        let numbered = self.numbered();
+        let places = [is_filled(&self.data()), self.is_converted(), is_flat];
+        if places.iter().filter(|is_used| **is_used).count() + numbered.len() > 1 {
+            let what = format!("{} holds the data of more than one member", self.root.display());
+            return Err(Fatal::new(what, "give each member a --data-dir of its own"));
+        }
+        // The stand-ins come first. From then on neither etcd nor an earlier version of metastore
+        // starts on the directory, whatever is still missing.
+        let mut steps = self.stand_ins();
+        let source = if self.is_converted() {
+            self.converting()
+        } else if let Some(id) = numbered.first() {
+            let source = self.root.join(id.to_string());
+            steps.push(Step::StoreId(source.clone(), *id));
+            steps.push(Step::CreateFile(source.join(URL_FROM_FLAGS)));
+            source
+        } else if is_flat {
+            steps.push(Step::CreateDir(self.moving()));
+            steps.extend(self.delete_snapshots()?);
+            for path in own_files::lasting(&self.root).map_err(|cause| self.unreadable(cause))? {
+                let target = self.moving().join(path.file_name().unwrap_or_default());
+                steps.extend(Step::moves(path, target));
+            }
+            self.moving()
+        } else {
+            return Ok(Vec::new());
+        };
+        steps.extend(Step::moves(source, self.data()));
+        Ok(steps)
+    }
+
+    /// Returns the steps that delete the snapshots of the earlier layout, as every start did.
+    fn delete_snapshots(&self) -> Result<Vec<Step>, Fatal> {
+        let snapshots = own_files::snapshots(&self.root).map_err(|cause| self.unreadable(cause))?;
+        let deletions = snapshots.into_iter().map(Step::Delete);
+        Ok(deletions.chain([Step::DeleteIfEmpty(self.root.join(SNAP))]).collect())
+    }
+
+    fn stand_ins(&self) -> Vec<Step> {
+        [ETCD_DATABASE, WAL_STAND_IN].map(|name| Step::CreateDir(self.member().join(name))).into()
+    }
+
+    /// Creates the stand-ins that keep etcd from starting on the directory, if they are missing.
+    ///
+    /// # Errors
+    /// When the disk refuses.
+    pub fn keep_etcd_out(&self) -> Result<(), Fatal> {
+        self.stand_ins().iter().try_for_each(Step::run)
+    }
+
+    /// Has `make` fill a directory, and makes that the data of a new member. The `--data-dir` may
+    /// exist, and may hold other people's files. A failure leaves nothing behind.
+    ///
+    /// # Errors
+    /// When the directory holds a member, when the disk fails, and any error of `make`.
+    pub fn create<T>(&self, make: impl FnOnce(&Path) -> Result<T, Fatal>) -> Result<T, Fatal> {
+        if self.has_own_data() || self.has_etcd_data() {
+            let root = self.root.display();
+            let what = format!("the data directory {root} exists already and holds a member");
+            return Err(Fatal::new(what, "name another --data-dir, or move it away"));
+        }
+        let member = self.member();
+        let missing: Vec<_> = member.ancestors().take_while(|dir| !dir.exists()).collect();
+        let made = create_complete(&self.data(), |dir| {
+            let made = make(dir)?;
+            self.keep_etcd_out()?;
+            Ok(made)
+        });
+        if made.is_err() {
+            // Installers would take an empty `member` for a member that has joined.
+            let _not_empty = missing.into_iter().try_for_each(fs::remove_dir);
+        }
+        made
+    }
+
+    /// Replaces restored files of etcd by the data that `make` writes to a directory. Returns the
+    /// new path of etcd's database.
+    ///
+    /// # Errors
+    /// When there are data of metastore too, when the disk fails, and any error of `make`.
+    pub fn convert(&self, make: impl FnOnce(&Path) -> Result<(), Fatal>) -> Result<PathBuf, Fatal> {
+        let member = File::open(self.member()).map_err(|cause| self.unreadable(cause))?;
+        // Other errors mean that the file system cannot lock directories.
+        if flock(&member, FlockOperation::NonBlockingLockExclusive) == Err(Errno::WOULDBLOCK) {
+            return Err(in_use(&self.root));
+        }
+        self.discard_earlier_conversion()?;
+        self.check_unmixed(true)?;
+        Step::Delete(self.converting()).run()?;
+        make(&self.converting())?;
+        self.commit_conversion().run()?;
+        self.settle()?;
+        Ok(self.data().join(IMPORTED))
+    }
+
+    fn commit_conversion(&self) -> Step {
+        Step::Rename(self.member().join(ETCD_DATABASE), self.converting().join(IMPORTED))
+    }
+
+    /// Deletes what an earlier version has converted into the `--data-dir` itself, unless that
+    /// member has taken part in its cluster. Such a version, too, began again after a crash.
+    fn discard_earlier_conversion(&self) -> Result<(), Fatal> {
+        // The watermark appears with the first election, and outlasts damage to the database.
+        if self.has_arrived() || !holds_member(&self.root) || self.root.join("watermark").exists() {
+            return Ok(());
+        }
+        let raft = DataDir::open(self.root.clone())?.open_raft()?;
+        if Recovered::read(&raft)?.hard_state.term > FOUNDING_POSITION.term {
+            return Ok(());
+        }
+        drop(raft);
+        let files = own_files::lasting(&self.root).map_err(|cause| self.unreadable(cause))?;
+        let mut steps = self.delete_snapshots()?;
+        steps.extend(files.into_iter().map(Step::Delete));
+        steps.iter().try_for_each(Step::run)
+    }
+
+    fn unreadable(&self, cause: std::io::Error) -> Fatal {
+        Fatal::storage(format!("read {}", self.root.display()), cause)
+    }
+}
+
+fn is_filled(dir: &Path) -> bool {
+    fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some())
+}
+
+/// Takes the lock of a member's raft database, so that no files move away from a running member.
+/// RocksDB locks the whole file `LOCK` with `fcntl` (`env/fs_posix.cc`: `LockOrUnlock`).
+fn lock_database(dir: &Path) -> Result<Option<File>, Fatal> {
+    let path = dir.join(RAFT).join("LOCK");
+    let file = match File::options().write(true).open(&path) {
+        Ok(file) => file,
+        Err(cause) if cause.kind() == std::io::ErrorKind::NotFound => return Ok(None),
+        Err(cause) => return Err(Fatal::storage(format!("open {}", path.display()), cause)),
+    };
+    fcntl_lock(&file, FlockOperation::NonBlockingLockExclusive).map_err(|_| in_use(dir))?;
+    Ok(Some(file))
+}
+
+fn in_use(dir: &Path) -> Fatal {
+    Fatal::new(
+        format!("data directory {} is in use by another process", dir.display()),
+        "stop it or give this node another --data-dir",
+    )
+}

@@ -1,0 +1,104 @@
+//! Single changes of a data directory. Each is durable before the next begins, and can be repeated.
+
+use std::{
+    fs::{self, File},
+    io::{self, ErrorKind},
+    os::unix::fs::symlink,
+    path::{Path, PathBuf},
+};
+
+use crate::{
+    error::Fatal,
+    node::etcd_member::store_member_id,
+    storage::rocks::{create_directory, sync_directory},
+};
+
+/// Change of a data directory.
+#[derive(Debug, Clone)]
+pub(super) enum Step {
+    /// Creates a directory with its parents.
+    CreateDir(PathBuf),
+    /// Creates an empty file.
+    CreateFile(PathBuf),
+    /// Stores the id of the member in a directory.
+    StoreId(PathBuf, u64),
+    /// Renames the first path to the second.
+    Rename(PathBuf, PathBuf),
+    /// Makes the second path a symbolic link to where the first one leads.
+    CopyLink(PathBuf, PathBuf),
+    /// Deletes a file, a link, or a directory with its content.
+    Delete(PathBuf),
+    /// Deletes a directory unless other people have put files there.
+    DeleteIfEmpty(PathBuf),
+}
+
+impl Step {
+    /// Returns the steps that move a file or a directory. A symbolic link to another disk is first
+    /// made absolute, because a relative one would lead elsewhere from its new place.
+    pub fn moves(from: PathBuf, to: PathBuf) -> Vec<Self> {
+        let mut steps = Vec::new();
+        if fs::read_link(&from).is_ok_and(|target| target.is_relative()) {
+            let absolute = to.with_extension("link");
+            steps.push(Self::CopyLink(from.clone(), absolute.clone()));
+            steps.push(Self::Rename(absolute, from.clone()));
+        }
+        steps.push(Self::Rename(from, to));
+        steps
+    }
+
+    pub fn run(&self) -> Result<(), Fatal> {
+        let (action, path, outcome) = match self {
+            Self::StoreId(dir, id) => return store_member_id(dir, *id),
+            Self::Rename(from, to) => return rename(from, to),
+            Self::CreateDir(dir) if dir.is_dir() => return Ok(()),
+            Self::CreateDir(dir) => ("create", dir, create_directory(dir)),
+            Self::CreateFile(file) => ("create", file, File::create(file).map(drop)),
+            Self::CopyLink(from, to) => ("create", to, copy_link(from, to)),
+            Self::Delete(path) => ("delete", path, delete(path)),
+            Self::DeleteIfEmpty(dir) if fs::remove_dir(dir).is_err() => return Ok(()),
+            Self::DeleteIfEmpty(dir) => ("delete", dir, Ok(())),
+        };
+        outcome.map_err(|cause| {
+            Fatal::new(
+                format!("cannot {action} {}: {cause}", path.display()),
+                "check that the data directory can be written, or name another with --data-dir",
+            )
+        })?;
+        sync_directory(parent(path))
+    }
+}
+
+fn rename(from: &Path, to: &Path) -> Result<(), Fatal> {
+    fs::rename(from, to).map_err(|cause| {
+        let what = format!("cannot move {} to {}", from.display(), to.display());
+        match cause.kind() {
+            ErrorKind::CrossesDevices | ErrorKind::ResourceBusy => Fatal::new(
+                format!("{what}, because a mount point is in the way: {cause}"),
+                "move it there with mv, or mount it elsewhere and link to it; then start again",
+            ),
+            _ => Fatal::storage(what, cause),
+        }
+    })?;
+    // The new name first: a power cut must not leave the file without any.
+    sync_directory(parent(to))?;
+    sync_directory(parent(from))
+}
+
+fn copy_link(from: &Path, to: &Path) -> io::Result<()> {
+    let target = fs::canonicalize(parent(from))?.join(fs::read_link(from)?);
+    delete(to)?;
+    symlink(target, to)
+}
+
+fn delete(path: &Path) -> io::Result<()> {
+    match path.symlink_metadata() {
+        Ok(metadata) if metadata.is_dir() => fs::remove_dir_all(path),
+        Ok(_) => fs::remove_file(path),
+        Err(cause) if cause.kind() == ErrorKind::NotFound => Ok(()),
+        Err(cause) => Err(cause),
+    }
+}
+
+fn parent(path: &Path) -> &Path {
+    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}

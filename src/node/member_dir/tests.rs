@@ -1,0 +1,161 @@
+//! Tests of the ways into `member`, with a crash after each step.
+
+use std::{collections::BTreeMap, os::unix::fs::symlink};
+
+use tempfile::TempDir;
+
+use super::*;
+
+/// Files of other people, with names that resemble ours.
+const FOREIGN: [&str; 5] =
+    ["snap/backup.db", "state-2024/notes", "state-1.bak/CURRENT", "watermark.png", ".tmpAbCdEf"];
+
+const MARKERS: [&str; 8] = [
+    "forcing",
+    "founded-twice",
+    "lineage",
+    "listed-url",
+    "removed",
+    "watermark",
+    "watermark-log",
+    "watermark.next",
+];
+
+/// Creates files that hold their own names.
+fn create(dir: &Path, names: &[&str]) {
+    for name in names {
+        let path = dir.join(name);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, name).unwrap();
+    }
+}
+
+fn create_member(dir: &Path) {
+    drop(DataDir::open(dir.to_owned()).unwrap().open_raft().unwrap());
+    create(dir, &["state-1/CURRENT", "state-9/CURRENT"]);
+    create(dir, &MARKERS);
+    fs::write(dir.join("member-id"), "7\n").unwrap();
+}
+
+/// Returns all paths below a directory with the content of the files. Follows links. Of the raft
+/// database, whose files differ from run to run, only `CURRENT` counts.
+fn tree(root: &Path) -> BTreeMap<String, Vec<u8>> {
+    let mut found = BTreeMap::new();
+    for entry in fs::read_dir(root).into_iter().flatten() {
+        let path = entry.unwrap().path();
+        let name = path.file_name().unwrap().to_str().unwrap();
+        if !root.ends_with(RAFT) || name == "CURRENT" {
+            found
+                .extend(tree(&path).into_iter().map(|(at, bytes)| (format!("{name}/{at}"), bytes)));
+            found.insert(name.to_owned(), fs::read(&path).unwrap_or_default());
+        }
+    }
+    found
+}
+
+/// Checks that a start after any number of steps ends like one without a crash. Returns that end.
+fn crash_at_each_step(prepare: impl Fn(&MemberDir)) -> BTreeMap<String, Vec<u8>> {
+    let prepared = || {
+        let home = TempDir::new().unwrap();
+        let dir = MemberDir::new(&home.path().join("data")).unwrap();
+        create(&dir.root, &FOREIGN);
+        prepare(&dir);
+        (home, dir)
+    };
+    let (_home, whole) = prepared();
+    let count = whole.steps().unwrap().len();
+    assert!(whole.settle().unwrap());
+    let expected = tree(&whole.root);
+    for done in 1..=count {
+        let (_home, dir) = prepared();
+        let steps = dir.steps().unwrap();
+        steps[..done].iter().try_for_each(Step::run).unwrap();
+        let last = &steps[done - 1];
+        assert!(dir.member().join(ETCD_DATABASE).is_dir(), "etcd starts after {last:?}");
+        assert!(dir.has_own_data() && !dir.has_etcd_data(), "after {last:?}");
+        assert!(dir.has_etcd_member() || dir.numbered() == [7], "after {last:?}");
+        assert_eq!(dir.settle(), Ok(done < count), "after {last:?}");
+        assert_eq!(tree(&dir.root), expected, "after {last:?}");
+    }
+    assert_eq!(stored_member_id(&whole.data()), Ok(Some(7)));
+    for name in FOREIGN {
+        assert_eq!(expected[name], name.as_bytes());
+    }
+    for name in MARKERS.iter().chain(&["state-1/CURRENT", "state-9/CURRENT"]) {
+        assert_eq!(expected[&format!("member/metastore/{name}")], name.as_bytes());
+    }
+    assert!(expected.contains_key("member/metastore/raft/CURRENT"));
+    let is_foreign = |path: &str| FOREIGN.iter().any(|name| Path::new(name).starts_with(path));
+    let left = expected.keys().find(|path| !path.starts_with(MEMBER) && !is_foreign(path));
+    assert_eq!(left, None);
+    expected
+}
+
+#[test]
+fn the_earlier_layout_moves_with_a_crash_at_any_step() {
+    let end = crash_at_each_step(|dir| {
+        create_member(&dir.root);
+        create(&dir.root, &["snap/made-0/CURRENT", "snap/recv-9-2-1/000007.sst"]);
+    });
+    assert!(!end.contains_key("member/metastore/url-from-flags"));
+}
+
+#[test]
+fn a_relative_link_to_another_disk_still_leads_there() {
+    crash_at_each_step(|dir| {
+        create_member(&dir.root);
+        fs::rename(dir.root.join(RAFT), dir.root.join("../fast")).unwrap();
+        symlink("../fast", dir.root.join(RAFT)).unwrap();
+    });
+}
+
+#[test]
+fn a_numbered_directory_moves_with_a_crash_at_any_step() {
+    let end = crash_at_each_step(|dir| {
+        create_member(&dir.root.join("7"));
+        fs::remove_file(dir.root.join("7/member-id")).unwrap();
+    });
+    assert!(end.contains_key("member/metastore/url-from-flags"));
+}
+
+#[test]
+fn a_committed_conversion_is_finished_with_a_crash_at_any_step() {
+    let end = crash_at_each_step(|dir| {
+        create(&dir.member(), &[ETCD_DATABASE, "wal/0-0.wal"]);
+        create_member(&dir.converting());
+        dir.commit_conversion().run().unwrap();
+    });
+    assert_eq!(end["member/metastore/imported.db"], ETCD_DATABASE.as_bytes());
+}
+
+#[test]
+fn an_uncommitted_conversion_of_either_layout_begins_again() {
+    let home = TempDir::new().unwrap();
+    let dir = MemberDir::new(home.path()).unwrap();
+    create(&dir.member(), &[ETCD_DATABASE]);
+    create(&dir.converting(), &["half"]);
+    create_member(&dir.root);
+    let make = |target: &Path| {
+        create(target, &["whole"]);
+        Ok(())
+    };
+    let refusal = dir.convert(make).unwrap_err();
+    assert!(refusal.what.contains("holds data of metastore, and restored data"), "{refusal}");
+
+    fs::remove_file(dir.root.join("watermark")).unwrap();
+    dir.convert(make).unwrap();
+    assert_eq!(Vec::from_iter(tree(&dir.data()).into_keys()), [IMPORTED, "whole"]);
+    assert!(tree(&dir.root).keys().all(|path| path.starts_with(MEMBER)));
+}
+
+#[test]
+fn data_of_two_members_stay_where_they_are() {
+    for places in [["", "member/metastore"], ["7", "member/metastore"], ["", "7"], ["7", "8"]] {
+        let home = TempDir::new().unwrap();
+        places.iter().for_each(|place| create_member(&home.path().join(place)));
+        let before = tree(home.path());
+        let refusal = MemberDir::new(home.path()).unwrap().settle().unwrap_err();
+        assert!(refusal.what.contains("more than one member"), "{places:?}: {refusal}");
+        assert_eq!(tree(home.path()), before);
+    }
+}

@@ -1,0 +1,151 @@
+//! Tells a member's files from those that other people have put into its directory.
+//!
+//! Whatever deletes files, moves them or changes their permissions asks here first. A name such as
+//! `state-2024` proves nothing, so directories are also judged by their content.
+
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+};
+
+use rocksdb::{DB, Options};
+
+use super::RAFT_FAMILIES;
+
+/// Directory of the raft database.
+pub const RAFT: &str = "raft";
+
+/// Directory of the snapshots.
+pub const SNAP: &str = "snap";
+
+/// Small files of the versions that shared their directory with other people's files.
+const FILES: [&str; 11] = [
+    "forcing",
+    "founded-twice",
+    "lineage",
+    "listed-url",
+    "listed-url.next",
+    "member-id",
+    "removed",
+    "watermark",
+    "watermark-log",
+    "watermark-log.next",
+    "watermark.next",
+];
+
+/// Returns whether a member has stored data directly in this directory. A member that has lost its
+/// raft database counts too, so that its start fails and founds no empty cluster.
+pub fn holds_member(dir: &Path) -> bool {
+    // Only reads the manifest. Other programs have a RocksDB database named `raft`, too.
+    let families = DB::list_cf(&Options::default(), dir.join(RAFT)).unwrap_or_default();
+    let has_log = RAFT_FAMILIES.iter().all(|own| families.iter().any(|name| name == own.name()));
+    let has_marker = ["member-id", "watermark-log"].iter().any(|name| dir.join(name).is_file());
+    has_log || (has_marker && states(dir).is_ok_and(|states| !states.is_empty()))
+}
+
+/// Returns the databases and small files in a member's directory. The raft database comes last.
+///
+/// # Errors
+/// When the directory cannot be read.
+pub fn lasting(dir: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut paths = states(dir)?;
+    paths.extend(FILES.iter().map(|name| dir.join(name)).filter(|path| path.is_file()));
+    paths.extend(Some(dir.join(RAFT)).filter(|raft| raft.symlink_metadata().is_ok()));
+    Ok(paths)
+}
+
+/// Returns the state directories in a member's directory, and the remains of deleted ones.
+///
+/// # Errors
+/// When the directory cannot be read.
+pub fn states(dir: &Path) -> io::Result<Vec<PathBuf>> {
+    databases(dir, &["state-"])
+}
+
+/// Returns the snapshots below a member's directory, and the remains of deleted ones.
+///
+/// # Errors
+/// When their directory exists and cannot be read.
+pub fn snapshots(dir: &Path) -> io::Result<Vec<PathBuf>> {
+    let snap = dir.join(SNAP);
+    if !snap.is_dir() {
+        return Ok(Vec::new());
+    }
+    databases(&snap, &["made-", "recv-", "receiving-", "received-"])
+}
+
+/// Returns the sorted directories that are named by a prefix and numbers, and hold a database or a
+/// part of one.
+fn databases(dir: &Path, prefixes: &[&str]) -> io::Result<Vec<PathBuf>> {
+    let mut paths = Vec::new();
+    for entry in fs::read_dir(dir)? {
+        let path = entry?.path();
+        let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+        let is_named =
+            prefixes.iter().any(|prefix| name.strip_prefix(prefix).is_some_and(is_index));
+        if is_named && (is_being_deleted(&path) || is_part_of_database(&path)) {
+            paths.push(path);
+        }
+    }
+    paths.sort_unstable();
+    Ok(paths)
+}
+
+/// Returns whether a text is a list of numbers such as `42-3-1`. It may have the extension of
+/// [`is_being_deleted`], or that of an unfinished checkpoint of RocksDB.
+fn is_index(text: &str) -> bool {
+    let (numbers, extension) = text.split_once('.').unwrap_or((text, "tmp"));
+    let is_number = |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
+    numbers.split('-').all(is_number) && (extension == "tmp" || is_being_deleted(Path::new(text)))
+}
+
+/// Returns whether a path has the random extension of [`delete`](super::removal::delete).
+fn is_being_deleted(path: &Path) -> bool {
+    let extension = path.extension().unwrap_or_default().as_encoded_bytes();
+    extension.len() == 16 && extension.iter().all(u8::is_ascii_hexdigit)
+}
+
+fn is_part_of_database(dir: &Path) -> bool {
+    let mut entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    entries.any(|entry| entry.file_name().to_str().is_some_and(is_database_file))
+}
+
+fn is_database_file(name: &str) -> bool {
+    let is_numbered = name.split_once('.').is_some_and(|(number, extension)| {
+        number.len() >= 6 && is_index(number) && ["sst", "blob", "leaving"].contains(&extension)
+    });
+    is_numbered
+        || ["CURRENT", "IDENTITY", "LOCK", super::sums::SUMS].contains(&name)
+        || ["MANIFEST-", "OPTIONS-"].iter().any(|prefix| name.starts_with(prefix))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_similar_name_does_not_make_a_file_ours() {
+        let dir = tempfile::tempdir().unwrap();
+        let own = ["snap/made-1.tmp", "snap/recv-42-3-1", "state-1", "state-7.0123456789abcdef"];
+        let files = own.map(|name| format!("{name}/000012.sst"));
+        let foreign = [
+            "snap/backup.db",
+            "snap/made-2024/backup.db",
+            "state-1.bak/CURRENT",
+            "state-2",
+            "state-2024/notes.log",
+            "state-of-the-art/CURRENT",
+            "raft/raft.db",
+        ];
+        for file in files.iter().map(String::as_str).chain(foreign) {
+            let path = dir.path().join(file);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, "").unwrap();
+        }
+        let found = [snapshots(dir.path()).unwrap(), states(dir.path()).unwrap()].concat();
+        assert_eq!(found, own.map(|name| dir.path().join(name)));
+        assert!(!holds_member(dir.path()));
+        fs::write(dir.path().join("member-id"), "1").unwrap();
+        assert!(holds_member(dir.path()), "a member with a damaged raft database");
+    }
+}
