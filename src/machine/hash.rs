@@ -2,6 +2,7 @@
 
 use std::{fmt, ops::Bound};
 
+use bytes::Bytes;
 use prost::Message;
 use sha2::{Digest, Sha256};
 
@@ -14,7 +15,7 @@ use super::{
 };
 use crate::{
     error::Fatal,
-    proto::{LogPosition, Refused, Tombstone},
+    proto::{LogPosition, Refused, Tombstone, authpb::User},
     storage::{Family, Pair, Reader, keys},
 };
 
@@ -67,6 +68,32 @@ pub(super) fn hash_state<E: From<Fatal>>(
     reader: &impl Reader,
     go_on: &dyn Fn() -> Result<(), E>,
 ) -> Result<StateHash, E> {
+    hash_with(reader, go_on, &|(_, record)| Ok(record.clone()))
+}
+
+/// Hashes a state that nothing writes to. Of a password, only its existence counts.
+///
+/// # Errors
+/// When a record is damaged or the disk refuses a read.
+pub fn hash_without_passwords(reader: &impl Reader) -> Result<StateHash, Fatal> {
+    hash_with(reader, &|| Ok(()), &|(key, record)| {
+        if !key.starts_with(keys::AUTH_USERS) {
+            return Ok(record.clone());
+        }
+        let mut user = User::decode(record.clone())
+            .map_err(|cause| decode::damaged(Family::Meta, key, &cause))?;
+        // Every bcrypt hash begins with `$`.
+        user.password.truncate(1);
+        Ok(user.encode_to_vec().into())
+    })
+}
+
+/// Hashes the state. `auth_value` returns what counts of a record of users and roles.
+fn hash_with<E: From<Fatal>>(
+    reader: &impl Reader,
+    go_on: &dyn Fn() -> Result<(), E>,
+    auth_value: &dyn Fn(&Pair) -> Result<Bytes, Fatal>,
+) -> Result<StateHash, E> {
     let applied = decode::applied(reader)?;
     let mut hasher = Sha256::new();
     hasher.update(applied.revision.to_be_bytes());
@@ -75,9 +102,9 @@ pub(super) fn hash_state<E: From<Fatal>>(
     update_with_length(&mut hasher, &decode::alarms(reader)?.encode_to_vec());
     // A store without users has no such records, and hashes like one of earlier versions.
     for pair in reader.scan(Family::Meta, keys::auth_records()) {
-        let (key, value) = pair?;
-        update_with_length(&mut hasher, &key);
-        update_with_length(&mut hasher, &value);
+        let pair = pair?;
+        update_with_length(&mut hasher, &pair.0);
+        update_with_length(&mut hasher, &auth_value(&pair)?);
     }
     for family in HASHED_FAMILIES {
         update_with_length(&mut hasher, family.name().as_bytes());

@@ -42,7 +42,7 @@ use crate::{
 pub use alarms::is_marked_corrupt;
 pub use auth::{Auth, ROOT, Right, SharedAuth, TokenChange};
 pub use backup::{BackupError, Check, Contents, Exported, Imported, Revisions, import};
-pub use hash::{KvHash, StateHash};
+pub use hash::{KvHash, StateHash, hash_without_passwords};
 pub use initial::{store_founders, with_origin};
 pub use members::{cluster_id, conf_state, founding_members, member, voters_after};
 pub use range::{EncodedRange, is_in_key_order};

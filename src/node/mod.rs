@@ -97,7 +97,8 @@ pub use role::Leadership;
 pub use start::{
     interfaces::main_address,
     restored::{
-        check_no_restore, check_not_restoring, create_complete, found_imported, found_restored,
+        check_no_restore, check_not_restoring, create_complete, found_continued, found_imported,
+        found_restored,
     },
 };
 pub use watch::control::{WatchControl, WatchNotices};

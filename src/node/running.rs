@@ -22,6 +22,7 @@ use super::{
     log_thread::LogThread,
     raft_task::{RaftTask, SnapshotSender},
     snapshot_thread::SnapshotThread,
+    start::passwords::propose_own_hashes,
     waiters::Waiters,
     watch::{control::WatchStreams, feed::WatchFeed, pump::ticks_of},
 };
@@ -70,6 +71,8 @@ impl Parts {
         recovered: Recovered,
         machine: StateMachine<RocksEngine>,
     ) -> Result<(), Fatal> {
+        let dir = self.config.node_dir();
+        let recovered = propose_own_hashes(&dir, &self.raft, recovered, &machine)?;
         let (inbox, mailbox) = transport::inbox::channel();
         let directory =
             self.guarded(directory(identity, &recovered, &machine, self.own_url.get()))?;

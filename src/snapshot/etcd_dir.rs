@@ -1,5 +1,6 @@
 //! Imports a data directory of etcd, with its data, its members and their ids.
 
+mod membership;
 mod wal;
 
 use std::{
@@ -8,15 +9,14 @@ use std::{
 };
 
 use rustix::fs::{FlockOperation, flock};
-use serde::Deserialize;
 
 use super::{Report, contents, failed, import};
 use crate::{
-    config::{check_path, member_urls},
+    config::check_path,
     error::Fatal,
     machine::{self, Imported, Revisions},
     node::{self, MemberDir},
-    proto::{Member, Members, split_urls},
+    proto::Members,
     storage::bolt::{Pair, Reader},
 };
 
@@ -75,20 +75,6 @@ pub struct EtcdDir {
     _lock: File,
 }
 
-/// Member as etcd stores it.
-#[derive(Deserialize)]
-struct StoredMember {
-    id: u64,
-    #[serde(default)]
-    name: String,
-    #[serde(rename = "peerURLs")]
-    peer_urls: Vec<String>,
-    #[serde(default, rename = "clientURLs")]
-    client_urls: Vec<String>,
-    #[serde(default, rename = "isLearner")]
-    is_learner: bool,
-}
-
 impl EtcdDir {
     /// Opens the directory that contains `member`, and reads the log.
     ///
@@ -134,9 +120,14 @@ impl EtcdDir {
             return Err(Fatal::new(what, STOP_CLEANLY));
         }
         let members = self.members(&reader)?;
-        let imported = node::found_imported(dir, self.wal.owner.member_id, &members, |engine| {
-            import(&self.database, engine, &reader, &contents, Revisions::default())
-        })?;
+        let id = self.wal.owner.member_id;
+        let fill =
+            |engine: &_| import(&self.database, engine, &reader, &contents, Revisions::default());
+        let imported = if self.is_unused() {
+            node::found_imported(dir, id, &members, fill)?
+        } else {
+            node::found_continued(dir, id, &members, self.wal.term, fill)?
+        };
         Ok((members, imported))
     }
 
@@ -152,7 +143,12 @@ impl EtcdDir {
             false => self.stored_members(reader)?.iter().map(|(_, json)| json.to_vec()).collect(),
         };
         for record in records {
-            members.members.push(member(&record).map_err(unfit)?);
+            members.members.push(membership::decode(&record).map_err(unfit)?);
+        }
+        if !self.is_unused() {
+            let snap_dir = self.root.join("member/snap");
+            members.members =
+                membership::present(members.members, &self.wal, &snap_dir).map_err(unfit)?;
         }
         members.members.sort_by_key(|member| member.id);
         let id = self.wal.owner.member_id;
@@ -169,20 +165,4 @@ impl EtcdDir {
         let pairs = reader.iter(b"members").and_then(|pairs| pairs.into_iter().flatten().collect());
         pairs.map_err(|error| failed("read", &self.database, error.into()))
     }
-}
-
-fn member(json: &[u8]) -> Result<Member, String> {
-    let stored: StoredMember = serde_json::from_slice(json).map_err(|cause| cause.to_string())?;
-    let (peer_url, more_peer_urls) = split_urls(&member_urls(&stored.peer_urls)?);
-    let (client_url, more_client_urls) = split_urls(&stored.client_urls);
-    Ok(Member {
-        id: stored.id,
-        name: stored.name,
-        learner: stored.is_learner,
-        peer_url,
-        more_peer_urls,
-        client_url,
-        more_client_urls,
-        ..Member::default()
-    })
 }

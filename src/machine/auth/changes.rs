@@ -9,9 +9,10 @@ use prost::Message;
 use super::{Auth, ROOT, User, ranges};
 use crate::{
     proto::{
-        AuthState, Caller, ChangeAuth, Refused,
+        AuthState, Caller, ChangeAuth, Command, Refused, RequestId,
         authpb::{self, Permission, UserAddOptions},
         change_auth::Change,
+        command::Op,
         etcdserverpb::{
             AuthRoleGrantPermissionRequest, AuthRoleRevokePermissionRequest, AuthUserAddRequest,
             AuthUserChangePasswordRequest,
@@ -270,6 +271,25 @@ impl Editor {
         }
         self.set_role(&revoke.role, role);
         Ok(true)
+    }
+}
+
+impl Auth {
+    /// Returns the commands that set each password to the hash that it has here.
+    pub fn password_commands(&self) -> Vec<Command> {
+        let admin = self.users().find(|(_, user)| user.has_role(ROOT));
+        let caller =
+            admin.map(|(name, _)| Caller { user: name.to_owned(), auth_revision: self.revision });
+        let command = |(name, user): (&str, &User)| {
+            let request = AuthUserChangePasswordRequest {
+                name: name.to_owned(),
+                password: String::new(),
+                hashed_password: STANDARD.encode(user.password_hash()?),
+            };
+            let op = Op::ChangeAuth(ChangeAuth { change: Some(Change::ChangePassword(request)) });
+            Some(Command { id: Some(RequestId::default()), op: Some(op), caller: caller.clone() })
+        };
+        self.users().filter_map(command).collect()
     }
 }
 

@@ -9,6 +9,7 @@
 //! | `majority` | bootstrap with etcd's command line, which needs only a majority of the founders |
 //! | `forced` | `--force-new-cluster` |
 //! | `restored` | creates the data directory of a cluster that starts from a backup |
+//! | `passwords` | makes imported members agree on the hashes of passwords |
 //! | `rollback_check` | refuses to start from an older copy of the data |
 //! | `own_address` | this member's own URL: where it listens, and how the others learn it |
 //! | `peer_tls` | change of the members' connections from http to https |
@@ -21,6 +22,7 @@ pub mod interfaces;
 pub mod join;
 pub mod majority;
 pub mod own_address;
+pub mod passwords;
 pub mod peer_tls;
 pub mod restored;
 pub mod rollback_check;

@@ -5,13 +5,16 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use raft::eraftpb::HardState;
+
+use super::passwords::OWN_SALTS;
 use crate::{
     config::member_data,
     error::Fatal,
     machine::{self, StateMachine},
     node::{data_dir::DataDir, etcd_member::store_member_id},
     proto::{Founder, FoundingRecord, Identity, Members},
-    raftlog::{self, FOUNDING_POSITION},
+    raftlog::{self, FOUNDING_POSITION, LogWriter, Persist, Recovered},
     storage::rocks::{RocksEngine, create_directory, sync_directory},
 };
 
@@ -118,17 +121,69 @@ pub fn found_imported<T>(
     founders: &Members,
     fill: impl FnOnce(&RocksEngine) -> Result<T, Fatal>,
 ) -> Result<T, Fatal> {
+    found_with_data(dir, id, founders, None, fill)
+}
+
+/// Like [`found_imported`], for a member of etcd that has run and has reached the term `term`.
+///
+/// The first leader's term is above that of a majority. One of those has voted for etcd's last
+/// leader, or for a later candidate, so clients never see the term fall under this cluster id.
+///
+/// # Errors
+/// As [`found_imported`].
+pub fn found_continued<T>(
+    dir: &Path,
+    id: u64,
+    founders: &Members,
+    term: u64,
+    fill: impl FnOnce(&RocksEngine) -> Result<T, Fatal>,
+) -> Result<T, Fatal> {
+    found_with_data(dir, id, founders, Some(term), fill)
+}
+
+fn found_with_data<T>(
+    dir: &Path,
+    id: u64,
+    founders: &Members,
+    etcd_term: Option<u64>,
+    fill: impl FnOnce(&RocksEngine) -> Result<T, Fatal>,
+) -> Result<T, Fatal> {
     let data_dir = DataDir::open(dir.to_owned())?;
     let raft = data_dir.open_raft()?;
     let name = raftlog::state_dir(FOUNDING_POSITION.index);
     let engine = data_dir.create_state(&name)?;
     let filled = fill(&engine)?;
-    let data = StateMachine::open(engine.clone())?.view().hash()?;
+
+    // Members that were restored from one snapshot have the same hashes of passwords.
+    let state = StateMachine::open(engine.clone())?;
+    let has_passwords = !state.auth().password_commands().is_empty();
+    let data = if has_passwords && etcd_term.is_some() && founders.members.len() > 1 {
+        let marker = dir.join(OWN_SALTS);
+        fs::File::create(&marker).map_err(|cause| unusable(dir, cause))?;
+        machine::hash_without_passwords(&engine)?
+    } else {
+        state.view().hash()?
+    };
+    drop(state);
     let founders = machine::with_origin(founders.clone(), &data.hash);
     machine::store_founders(&engine, &founders, FOUNDING_POSITION)?;
     drop(engine);
-    let (cluster_id, incarnation) = (founders.cluster_id, rand::random_range(1..u64::MAX));
-    raftlog::found(&raft, &Identity { cluster_id, member_id: id, incarnation }, &name)?;
+
+    let identity = Identity {
+        cluster_id: founders.cluster_id,
+        member_id: id,
+        incarnation: rand::random_range(1..u64::MAX),
+    };
+    raftlog::found(&raft, &identity, &name)?;
+    let log = Recovered::read(&raft)?;
+    if let Some(term) = etcd_term.filter(|term| *term > log.hard_state.term) {
+        let hard_state = Some(HardState { term, ..log.hard_state.clone() });
+        LogWriter::new(raft, &log).write(&[Persist {
+            hard_state,
+            sync: true,
+            ..Persist::default()
+        }])?;
+    }
     store_member_id(dir, id)?;
     Ok(filled)
 }
@@ -185,7 +240,6 @@ fn unusable(dir: &Path, cause: std::io::Error) -> Fatal {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raftlog::Recovered;
 
     #[test]
     fn a_failed_restore_leaves_no_files() {

@@ -4,6 +4,7 @@
 //! the CRC-32C of the data of all records so far. A length of 0 marks the preallocated rest.
 
 use std::{
+    collections::BTreeMap,
     fs::{self, File},
     io::{self, BufRead, BufReader, Read as _},
     path::Path,
@@ -17,8 +18,14 @@ use prost::{
 /// Kinds of records.
 const METADATA: i64 = 1;
 const ENTRY: i64 = 2;
+const HARD_STATE: i64 = 3;
 const CHECKSUM: i64 = 4;
 const SNAPSHOT: i64 = 5;
+
+/// Kinds of configuration changes. A promotion is an addition of a voter.
+const ADD_VOTER: i32 = 0;
+const REMOVE: i32 = 1;
+const ADD_LEARNER: i32 = 3;
 
 /// Field that only requests to etcd's v2 store have.
 const V2_REQUEST: u32 = 2;
@@ -62,14 +69,39 @@ struct Entry {
 
 #[derive(Message)]
 struct ConfChange {
+    #[prost(int32, tag = "2")]
+    kind: i32,
+    #[prost(uint64, tag = "3")]
+    id: u64,
     #[prost(bytes = "vec", tag = "4")]
     member: Vec<u8>,
 }
 
 #[derive(Message)]
-struct Snapshot {
+struct HardState {
     #[prost(uint64, tag = "1")]
-    index: u64,
+    term: u64,
+}
+
+/// Position of a snapshot.
+#[derive(Message)]
+pub(super) struct Snapshot {
+    #[prost(uint64, tag = "1")]
+    pub index: u64,
+    #[prost(uint64, tag = "2")]
+    pub term: u64,
+    /// Present since etcd 3.5.
+    #[prost(message, optional, tag = "3")]
+    pub conf_state: Option<ConfState>,
+}
+
+/// Raft's configuration. etcd uses no joint ones.
+#[derive(Clone, Message)]
+pub(super) struct ConfState {
+    #[prost(uint64, repeated, tag = "1")]
+    pub voters: Vec<u64>,
+    #[prost(uint64, repeated, tag = "2")]
+    pub learners: Vec<u64>,
 }
 
 /// Summary of a log.
@@ -78,6 +110,12 @@ pub(super) struct Wal {
     pub owner: Metadata,
     /// Members that the entries before the first election add, as JSON.
     pub founders: Vec<Vec<u8>>,
+    /// Highest term that the member has stored.
+    pub term: u64,
+    /// Snapshots, oldest first.
+    snapshots: Vec<Snapshot>,
+    /// Configuration changes with their indexes, ascending.
+    conf_changes: Vec<(u64, ConfChange)>,
     /// Whether a leader has written an entry.
     has_had_leader: bool,
     /// Indexes of the entries that may change data, ascending.
@@ -117,6 +155,34 @@ impl Wal {
         self.missing.saturating_sub(applied).saturating_add(logged.count() as u64)
     }
 
+    /// Returns the snapshots after which the log has every entry, newest first.
+    pub fn snapshots_without_gap(&self) -> impl Iterator<Item = &Snapshot> {
+        self.snapshots.iter().rev().filter(|snapshot| snapshot.index >= self.missing)
+    }
+
+    /// Returns the ids of the members at the end of the log, and whether each is a learner.
+    /// `conf_state` is the configuration at `index`. Includes additions that etcd has refused.
+    pub fn configuration(&self, index: u64, conf_state: &ConfState) -> BTreeMap<u64, bool> {
+        let voters = conf_state.voters.iter().map(|id| (*id, false));
+        let mut members: BTreeMap<_, _> =
+            conf_state.learners.iter().map(|id| (*id, true)).chain(voters).collect();
+        for (_, change) in self.conf_changes.iter().filter(|(at, _)| *at > index) {
+            match change.kind {
+                ADD_VOTER => {
+                    members.insert(change.id, false);
+                }
+                ADD_LEARNER => {
+                    members.entry(change.id).or_insert(true);
+                }
+                REMOVE => {
+                    members.remove(&change.id);
+                }
+                _ => {}
+            }
+        }
+        members
+    }
+
     fn read_file(&mut self, mut file: impl BufRead) -> io::Result<()> {
         while !file.fill_buf()?.is_empty() {
             let mut head = [0; 8];
@@ -148,7 +214,12 @@ impl Wal {
         match record.kind {
             METADATA => self.owner = Metadata::decode(data)?,
             ENTRY => self.entry(&Entry::decode(data)?)?,
-            SNAPSHOT => self.skip_to(Snapshot::decode(data)?.index),
+            HARD_STATE => self.term = self.term.max(HardState::decode(data)?.term),
+            SNAPSHOT => {
+                let snapshot = Snapshot::decode(data)?;
+                self.skip_to(snapshot.index);
+                self.snapshots.push(snapshot);
+            }
             _ => {}
         }
         Ok(())
@@ -159,9 +230,15 @@ impl Wal {
         self.last = entry.index;
         // An entry replaces all earlier ones from its index on.
         self.writes.truncate(self.writes.partition_point(|index| *index < entry.index));
-        if entry.kind != 0 && entry.term == 1 {
-            self.founders.push(ConfChange::decode(&entry.data[..])?.member);
-            return Ok(());
+        self.conf_changes.truncate(self.conf_changes.partition_point(|(at, _)| *at < entry.index));
+        if entry.kind != 0 {
+            let mut change = ConfChange::decode(&entry.data[..])?;
+            let member = std::mem::take(&mut change.member);
+            self.conf_changes.push((entry.index, change));
+            if entry.term == 1 {
+                self.founders.push(member);
+                return Ok(());
+            }
         }
         self.has_had_leader = true;
         if entry.kind != 0 || may_write(&entry.data)? {
@@ -218,6 +295,25 @@ mod tests {
         let wal = read(&file(&[(3, PUT), (4, PUT), (5, PUT), (4, RANGE), (5, b"")])).unwrap();
         assert_eq!([0, 2, 3].map(|applied| wal.writes_after(applied)), [3, 1, 0]);
         assert!(!wal.is_unused());
+    }
+
+    #[test]
+    fn the_configuration_follows_the_changes_that_stay_in_the_log() {
+        let mut wal = Wal::default();
+        let changes = [
+            (4, REMOVE, 1),
+            (5, ADD_VOTER, 3),
+            (6, ADD_LEARNER, 4),
+            (7, REMOVE, 2),
+            (8, REMOVE, 3),
+            (8, ADD_LEARNER, 1),
+        ];
+        for (index, kind, id) in changes {
+            let data = ConfChange { kind, id, member: Vec::new() }.encode_to_vec();
+            wal.entry(&Entry { kind: 1, term: 2, index, data }).unwrap();
+        }
+        let at_snapshot = ConfState { voters: vec![1, 2], learners: vec![3] };
+        assert_eq!(wal.configuration(4, &at_snapshot), [(1, false), (3, false), (4, true)].into());
     }
 
     #[test]
