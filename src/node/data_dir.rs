@@ -6,6 +6,7 @@
 //! {data-dir}/{id}/watermark-log    last entry that the raft database had synced
 //! {data-dir}/{id}/state-{index}/   state database
 //! {data-dir}/{id}/snap/            snapshots: made, being received, or about to be installed
+//! {data-dir}/{id}/reached-urls     peer URL at which each member was last reached
 //! {data-dir}/{id}/listed-url       this member's peer URL as last given in its flags
 //! ```
 //!
@@ -145,6 +146,10 @@ impl DataDir {
     /// Returns the path of the first watermark file. The others lie beside it.
     pub fn watermark(&self) -> PathBuf {
         self.root.join("watermark")
+    }
+
+    pub fn reached_urls(&self) -> PathBuf {
+        self.root.join("reached-urls")
     }
 
     pub fn listed_url(&self) -> PathBuf {

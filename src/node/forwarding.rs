@@ -8,6 +8,7 @@ use super::{
     Handle,
     corruption::is_served,
     handle::{Phase, Running, not_running},
+    waiters::WaiterGuard,
 };
 use crate::{
     error::{Rejected, UNHEALTHY},
@@ -16,8 +17,8 @@ use crate::{
     proto::{
         Command, ForwardRequest, ForwardResponse, RequestId, forward_request, forward_response,
     },
-    replica::{Answer, Event},
-    transport::ForwardError,
+    replica::{Answer, Event, Role},
+    transport::{Directory, ForwardError, Forwarder},
 };
 
 /// Pause before the next attempt of a request that found no leader or could not reach it. A change
@@ -32,6 +33,47 @@ pub(super) enum Start {
     /// The leader, if another member is known to lead. This member's replica would only name the
     /// same leader, one turn of the raft task later.
     WithLeader,
+}
+
+/// Gives the handle a new [`Forwarder`] for each leader and term. Belongs to the raft task.
+pub(super) struct LeaderTracker {
+    handle: Handle,
+    directory: Directory,
+    /// Newest term whose leader is known.
+    term: u64,
+    /// Forwarder to that leader, unless it is this member.
+    forwarder: Option<Arc<Forwarder>>,
+}
+
+impl LeaderTracker {
+    pub fn new(handle: Handle, directory: Directory) -> Self {
+        Self { handle, directory, term: 0, forwarder: None }
+    }
+
+    /// Tells the forwarder of each message that shows its leader to be alive.
+    pub fn observe(&self, event: &Event) {
+        if let (Event::Message(message), Some(forwarder)) = (event, &self.forwarder)
+            && message.from == forwarder.leader()
+            && message.term == self.term
+        {
+            forwarder.note_message();
+        }
+    }
+
+    /// Replaces the forwarder if the role names the leader of a new term, and returns the former
+    /// one. A leader that is only lost keeps its forwarder, because it may be heard of again.
+    pub fn follow(&mut self, role: &Role) -> Option<Arc<Forwarder>> {
+        if role.leader_id == 0 || role.term == self.term {
+            return None;
+        }
+        let node = &self.handle.shared;
+        self.term = role.term;
+        self.forwarder = (role.leader_id != node.id).then(|| {
+            let directory = self.directory.clone();
+            Forwarder::new(role.leader_id, node.client.clone(), directory, node.election_timeout)
+        });
+        std::mem::replace(&mut *node.forwarder.lock(), self.forwarder.clone())
+    }
 }
 
 impl Handle {
@@ -116,22 +158,11 @@ impl Handle {
             };
             let mut why = "the cluster has no leader".to_owned();
             if leader != 0 && leader != self.shared.id {
-                let mut waiting = running.waiters.passed_on();
+                let waiting = running.waiters.passed_on();
                 let request = forward(waiting.id);
                 // Boxed, so that the future of requests that are not forwarded stays small: it is
                 // moved with every request.
-                let mut forwarded = Box::pin(self.forward(&running, leader, request, deadline));
-                let forwarded = tokio::select! {
-                    biased;
-                    // If the command is applied here, the leader's answer is not needed, unless
-                    // this member must not serve from its state.
-                    answer = waiting.answer() => match running.corruption_mark.check() {
-                        Ok(()) => return Ok(answer),
-                        Err(_) => forwarded.await,
-                    },
-                    forwarded = forwarded.as_mut() => forwarded,
-                };
-                match forwarded.map(to_answer) {
+                match Box::pin(self.pass_on(&running, leader, request, waiting, deadline)).await {
                     Ok(Answer::NotLeader(_)) => {
                         left_this_node = true;
                         why = format!("member {leader} is no longer the leader");
@@ -160,6 +191,44 @@ impl Handle {
                 changed = role.changed() => if changed.is_err() { sleep(RETRY_PAUSE).await },
                 () = sleep_until(pause) => {}
             }
+        }
+    }
+
+    /// Forwards a request, and returns its outcome as soon as the leader reports it or this member
+    /// has applied it.
+    async fn pass_on(
+        &self,
+        running: &Running,
+        leader: u64,
+        request: forward_request::Request,
+        mut waiting: WaiterGuard<'_>,
+        deadline: Instant,
+    ) -> Result<Answer, ForwardError> {
+        let term = running.role.borrow().term;
+        let applied_here = async {
+            let answer = waiting.answer().await;
+            if running.corruption_mark.check().is_err() {
+                // This member must not serve from its state.
+                std::future::pending::<()>().await;
+            }
+            answer
+        };
+        let answered = async {
+            let forwarded = self.forward(leader, request, deadline).await;
+            let role = *running.role.borrow();
+            let has_new_leader = role.leader_id != 0 && role.term > term;
+            if has_new_leader && matches!(forwarded, Err(ForwardError::Unknown(_))) {
+                // The new leader commits all that it has of the former one's entries. If the command
+                // is among them, it is applied here before this returns. If not, its outcome stays
+                // unknown: the former leader may still find the request, and be elected again.
+                let _unknown_anyway = Box::pin(self.caught_up(deadline, Event::Read)).await;
+            }
+            forwarded.map(to_answer)
+        };
+        tokio::select! {
+            biased;
+            answer = applied_here => Ok(answer),
+            answer = answered => answer,
         }
     }
 
@@ -192,13 +261,13 @@ impl Handle {
     /// Forwards a request to the leader.
     pub(super) async fn forward(
         &self,
-        running: &Running,
         leader: u64,
         request: forward_request::Request,
         deadline: Instant,
     ) -> Result<ForwardResponse, ForwardError> {
-        let Some(url) = running.directory.peer_url(leader) else {
-            return Err(ForwardError::NeverSent("its address is not known yet".to_owned()));
+        let forwarder = self.shared.forwarder.lock().clone();
+        let Some(forwarder) = forwarder.filter(|forwarder| forwarder.leader() == leader) else {
+            return Err(ForwardError::NeverSent("the leader is changing".to_owned()));
         };
         let timeout = deadline.saturating_duration_since(Instant::now());
         let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
@@ -206,9 +275,7 @@ impl Handle {
         // Wait longer than the leader: it keeps to the deadline itself, and its answer says more
         // than a connection that is cut at the same moment.
         let time_limit = timeout + Duration::from_secs(1);
-        let client = &self.shared.client;
-        let identity = &running.identity;
-        client.forward(&url, identity, leader, request, time_limit).await
+        forwarder.forward(request, time_limit).await
     }
 }
 

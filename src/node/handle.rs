@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant as StdInstant},
 };
 
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use raft::StateRole;
 use tokio::{
     runtime,
@@ -30,7 +30,7 @@ use crate::{
         Engine as _,
         rocks::{RocksEngine, RocksMetrics},
     },
-    transport::{Directory, Inbox, PeerClient},
+    transport::{Directory, Forwarder, Inbox, PeerClient},
     version::{PROTOCOL, REVISION},
 };
 
@@ -56,6 +56,9 @@ pub(super) struct NodeState {
     pub etcd_member: Option<EtcdMember>,
     /// Client that forwards client requests to the leader.
     pub client: PeerClient,
+    // A lock because the raft task replaces it under the requests. Held only to clone.
+    /// Forwards to the newest known leader, unless that is this member.
+    pub forwarder: Mutex<Option<Arc<Forwarder>>>,
 }
 
 /// Phase of the node's life.

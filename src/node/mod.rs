@@ -203,6 +203,7 @@ impl Node {
                 scratch_dir: data_dir.snap(),
                 etcd_member: config.etcd_member.clone(),
                 client: PeerClient::with_tls(connect_timeout, tls.clone())?,
+                forwarder: Mutex::default(),
             }),
         };
         let founder = Founder::new(&config, raft.clone(), incarnation, &recovered)?;

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use futures_util::future::{FutureExt as _, join_all, select_ok};
+use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
 use super::handle::{Handle, Phase, Running, not_running};
@@ -154,18 +154,13 @@ impl Handle {
         }
     }
 
-    /// Returns the first report that arrives from one of a peer's URLs.
     async fn peer_report(&self, running: &Running, id: u64) -> Result<MemberReport, CallError> {
-        let urls = running.directory.peer_urls(id);
-        if urls.is_empty() {
+        let Some(url) = running.directory.peer_url(id) else {
             return Err(CallError::NotConnected("the member has no peer URL".to_owned()));
-        }
-        let client = &self.shared.client;
-        let calls: Vec<_> =
-            urls.iter().map(|url| client.report(url, &running.identity, id).boxed()).collect();
+        };
+        let call = self.shared.client.report(&url, &running.identity, id);
         let silent = |_| CallError::Failed(format!("no answer within {REPORT_TIMEOUT:?}"));
-        let (json, _) =
-            tokio::time::timeout(REPORT_TIMEOUT, select_ok(calls)).await.map_err(silent)??;
+        let json = tokio::time::timeout(REPORT_TIMEOUT, call).await.map_err(silent)??;
         serde_json::from_str(&json)
             .map_err(|error| CallError::Failed(format!("invalid report: {error}")))
     }

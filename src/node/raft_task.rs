@@ -21,6 +21,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     apply_thread::{ApplyTask, Newest, Offer},
+    forwarding::LeaderTracker,
     handle::Handle,
     lease::feed::LeaseFeed,
     poller::Poller,
@@ -76,6 +77,7 @@ impl RaftTask {
         let mut alarm = pin!(sleep_until(next_tick));
         let mut announce_at: Option<Instant> = None;
         let mut poller = Poller::new(self.snapshots.handle.clone());
+        let mut leader = LeaderTracker::new(self.snapshots.handle.clone(), self.directory.clone());
         let mut effects = Vec::new();
         // The directory has had this value since before the task was started.
         let mut told = self.replica.durable_state();
@@ -91,9 +93,11 @@ impl RaftTask {
                 () = alarm.as_mut() => None,
             };
             if let Some(event) = event {
+                leader.observe(&event);
                 self.replica.handle(event, &mut effects)?;
                 for _ in 1..MAX_RUN {
                     let Ok(event) = self.mailbox.try_recv() else { break };
+                    leader.observe(&event);
                     self.replica.handle(event, &mut effects)?;
                 }
             }
@@ -122,7 +126,7 @@ impl RaftTask {
             }
             let sends = effects.iter().any(|effect| matches!(effect, Effect::Send(_)));
             for effect in effects.drain(..) {
-                self.execute(effect);
+                self.execute(effect, &mut leader);
             }
             self.status.send_replace(Arc::new(self.replica.status()));
             if sends {
@@ -143,7 +147,7 @@ impl RaftTask {
         }
     }
 
-    fn execute(&mut self, effect: Effect) {
+    fn execute(&mut self, effect: Effect, leader: &mut LeaderTracker) {
         match effect {
             Effect::Send(message) => self.outboxes.send(message),
             Effect::SendSnapshot(message) => self.snapshots.send(message),
@@ -159,7 +163,13 @@ impl RaftTask {
                 if role.leader_id == 0 && self.role.borrow().leader_id != 0 {
                     self.snapshots.handle.note_leader_lost();
                 }
+                // In this order, so that a request that sees the new role finds the new leader's
+                // forwarder, and one that the former forwarder fails sees the new role.
+                let former = leader.follow(&role);
                 let before = self.role.send_replace(role);
+                if let Some(former) = former {
+                    former.depose();
+                }
                 if role.leader_id != 0 && role.leader_id != before.leader_id {
                     self.metrics.activity.leader_changes.inc();
                 }

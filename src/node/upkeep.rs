@@ -5,7 +5,7 @@ mod compaction;
 mod measuring;
 mod quota;
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 use tokio::time::sleep;
@@ -172,8 +172,9 @@ impl Parts {
         let id = self.config.id;
         let stored = machine::member(&members, id).map(|member| member.peer_url.clone());
         let stored = stored.unwrap_or_else(|| self.config.peer_url().to_owned());
-        let peers = members.members.iter().map(|m| (m.id, m.peer_url.clone()));
-        let asked = tokio::time::timeout(OWN_URL_TIMEOUT, self.ask_all(peers));
+        let listed = members.members.iter().map(|m| (m.id, m.peer_url.clone()));
+        let peers: BTreeSet<_> = listed.chain(self.stored_reached_urls()).collect();
+        let asked = tokio::time::timeout(OWN_URL_TIMEOUT, self.ask_all(peers.into_iter()));
         let newest = asked
             .await
             .unwrap_or_default()

@@ -5,7 +5,7 @@
 //! the call begins. The leader answers each command as soon as it can, with one frame per answer. A
 //! leader whose version does not support batches gets one call per command instead.
 
-use std::{collections::VecDeque, sync::Arc, time::Duration};
+use std::{collections::VecDeque, convert::Infallible, sync::Arc, time::Duration};
 
 use axum::body::Body;
 use parking_lot::Mutex;
@@ -14,16 +14,11 @@ use reqwest::{Response, StatusCode};
 use tokio::{sync::oneshot, task::yield_now, time};
 
 use super::{
-    client::{
-        CallError, FORWARD_TIMEOUT, ForwardError, MAX_ANSWER_BYTES, call_error, refusal, understood,
-    },
+    client::{ForwardError, MAX_ANSWER_BYTES, refusal, understood},
+    forwarder::{FORWARD_TIMEOUT, ForwardResult, Leader, deposed},
     frame::FrameReader,
-    headers,
 };
-use crate::{
-    net::dialer::Dialer,
-    proto::{ForwardAnswer, ForwardBatch, ForwardRequest, ForwardResponse, Identity},
-};
+use crate::proto::{ForwardAnswer, ForwardBatch, ForwardRequest, ForwardResponse};
 
 /// Path of the call for batches.
 pub(super) const PATH: &str = "/raft/forwards";
@@ -44,21 +39,10 @@ const MAX_WAITING: usize = 16_384;
 /// Maximum size of the commands in the queue.
 const MAX_WAITING_BYTES: usize = 64 << 20;
 
-/// Answer to a command, or the reason why there is none.
-pub(super) type ForwardResult = Result<ForwardResponse, ForwardError>;
-
-/// Leader that gets the commands, and the identity of the sender.
-#[derive(Debug, Clone, PartialEq)]
-pub(super) struct Leader {
-    pub id: u64,
-    pub url: String,
-    pub identity: Identity,
-}
-
-/// Forwards commands in batches. Clones share the same queue.
+/// Forwards commands to one leader in batches. Clones share the same queue.
 #[derive(Debug, Clone)]
 pub(super) struct Batches {
-    http: Dialer,
+    leader: Arc<Leader>,
     // Needs a lock, because every connection has a task. Held to queue a command or to take a
     // batch.
     queue: Arc<Mutex<Queue>>,
@@ -70,13 +54,14 @@ struct Queue {
     bytes: usize,
     calls: usize,
     next_ticket: u64,
+    /// Whether the leader was deposed. The queue then stays empty.
+    is_closed: bool,
 }
 
 /// Queued command that no call has taken yet.
 #[derive(Debug)]
 struct QueuedCommand {
     ticket: u64,
-    leader: Leader,
     request: ForwardRequest,
     bytes: usize,
     timeout: Duration,
@@ -84,24 +69,26 @@ struct QueuedCommand {
 }
 
 impl Queue {
-    /// Queues a command and returns a ticket with which it can be withdrawn. Returns `None` if the
-    /// queue is full.
+    /// Queues a command and returns a ticket with which it can be withdrawn. Fails if the queue
+    /// is closed or full.
     fn enter(
         &mut self,
-        leader: Leader,
         request: ForwardRequest,
         timeout: Duration,
         answer: oneshot::Sender<ForwardResult>,
-    ) -> Option<u64> {
+    ) -> Result<u64, ForwardError> {
+        if self.is_closed {
+            return Err(deposed());
+        }
         let bytes = request.encoded_len();
         if self.waiting.len() >= MAX_WAITING || self.bytes + bytes > MAX_WAITING_BYTES {
-            return None;
+            return Err(ForwardError::Busy);
         }
         let ticket = self.next_ticket;
         self.next_ticket += 1;
         self.bytes += bytes;
-        self.waiting.push_back(QueuedCommand { ticket, leader, request, bytes, timeout, answer });
-        Some(ticket)
+        self.waiting.push_back(QueuedCommand { ticket, request, bytes, timeout, answer });
+        Ok(ticket)
     }
 
     /// Withdraws a command from the queue. Returns false if a call has already taken it.
@@ -113,14 +100,14 @@ impl Queue {
         withdrawn.is_some()
     }
 
-    /// Returns the commands for the next call: those at the front of the queue with the same
-    /// leader. Drops commands whose caller no longer waits.
+    /// Returns the commands for the next call: those at the front of the queue. Drops commands
+    /// whose caller no longer waits.
     fn take(&mut self) -> Vec<QueuedCommand> {
         let mut batch: Vec<QueuedCommand> = Vec::new();
         let mut bytes = 0;
         while let Some(next) = self.waiting.front() {
             let is_full = bytes + next.bytes > MAX_BATCH_BYTES || batch.len() >= MAX_BATCH;
-            if batch.first().is_some_and(|first| is_full || first.leader != next.leader) {
+            if is_full && !batch.is_empty() {
                 break;
             }
             let Some(next) = self.waiting.pop_front() else { break };
@@ -135,8 +122,21 @@ impl Queue {
 }
 
 impl Batches {
-    pub(super) fn new(http: Dialer) -> Self {
-        Self { http, queue: Arc::default() }
+    pub(super) fn new(leader: Arc<Leader>) -> Self {
+        Self { leader, queue: Arc::default() }
+    }
+
+    /// Fails all queued and all later commands as never sent.
+    pub(super) fn close(&self) {
+        let mut queue = self.queue.lock();
+        queue.is_closed = true;
+        queue.bytes = 0;
+        let unsent = std::mem::take(&mut queue.waiting);
+        drop(queue);
+        for command in unsent {
+            // A caller that has stopped waiting needs no answer.
+            let _ = command.answer.send(Err(deposed()));
+        }
     }
 
     /// Forwards a command and waits for its answer for at most `timeout`. The time in the queue
@@ -148,13 +148,11 @@ impl Batches {
     /// [`ForwardError::Unknown`] otherwise.
     pub(super) async fn forward(
         &self,
-        leader: Leader,
         request: ForwardRequest,
         timeout: Duration,
     ) -> ForwardResult {
         let (answer, mut answered) = oneshot::channel();
-        let entered = self.queue.lock().enter(leader, request, timeout, answer);
-        let Some(ticket) = entered else { return Err(ForwardError::Busy) };
+        let ticket = self.queue.lock().enter(request, timeout, answer)?;
         self.start_call();
         let time_limit = FORWARD_TIMEOUT.min(timeout);
         let told = match time::timeout(time_limit, &mut answered).await {
@@ -173,7 +171,7 @@ impl Batches {
     /// Starts a call unless the maximum number is running. Its task makes further calls until the
     /// queue is empty, so that no command is left behind.
     fn start_call(&self) {
-        let Some(mut turn) = self.take_turn() else { return };
+        let Some(mut turn) = Turn::take(&self.queue) else { return };
         let this = self.clone();
         // Needs a task of its own, because the caller may stop waiting.
         tokio::spawn(async move {
@@ -190,18 +188,7 @@ impl Batches {
         });
     }
 
-    /// Returns a permit for a call, if one is free and the queue is not empty.
-    fn take_turn(&self) -> Option<Turn> {
-        let mut queue = self.queue.lock();
-        if queue.calls >= MAX_CALLS || queue.waiting.is_empty() {
-            return None;
-        }
-        queue.calls += 1;
-        Some(Turn { queue: Arc::clone(&self.queue), ended: false })
-    }
-
     async fn call(&self, batch: Vec<QueuedCommand>) {
-        let Some(leader) = batch.first().map(|first| first.leader.clone()) else { return };
         // The leader enforces the timeout of each command.
         let timeout = batch.iter().map(|waiting| waiting.timeout).max().unwrap_or_default();
         let mut answers = Vec::with_capacity(batch.len());
@@ -211,13 +198,12 @@ impl Batches {
             requests.push(waiting.request);
         }
         let body = ForwardBatch { requests }.encode_to_vec();
-        let request = self.http.post(format!("{}{PATH}", leader.url)).timeout(timeout).body(body);
-        let sent = headers::identify(request, &leader.identity, leader.id).send().await;
-        let failed = match sent.map_err(|error| call_error(&error)) {
-            Ok(response) => take_answers(response, &leader, timeout, &mut answers).await,
-            Err(CallError::NotConnected(why)) => ForwardError::NeverSent(why),
-            Err(other) => ForwardError::Unknown(other.to_string()),
+        let cluster_id = self.leader.cluster_id();
+        let open = answers.as_mut_slice();
+        let read = |response| async move {
+            Err::<Infallible, _>(take_answers(response, cluster_id, timeout, open).await)
         };
+        let Err(failed) = self.leader.call(PATH, body, timeout, read).await;
         for answer in answers.into_iter().flatten() {
             // A caller that has stopped waiting needs no answer.
             let _ = answer.send(Err(failed.clone()));
@@ -232,6 +218,16 @@ struct Turn {
 }
 
 impl Turn {
+    /// Returns a permit for a call, if one is free and the queue is not empty.
+    fn take(shared: &Arc<Mutex<Queue>>) -> Option<Self> {
+        let mut queue = shared.lock();
+        if queue.calls >= MAX_CALLS || queue.waiting.is_empty() {
+            return None;
+        }
+        queue.calls += 1;
+        Some(Self { queue: Arc::clone(shared), ended: false })
+    }
+
     /// Returns the next batch. An empty batch releases the permit under the same lock, so that a
     /// command queued later finds it free.
     fn next(&mut self) -> Vec<QueuedCommand> {
@@ -256,18 +252,18 @@ impl Drop for Turn {
 /// Delivers each answer as it arrives. Returns the error for callers that got none.
 async fn take_answers(
     response: Response,
-    leader: &Leader,
+    cluster_id: u64,
     timeout: Duration,
     answers: &mut [Option<oneshot::Sender<ForwardResult>>],
 ) -> ForwardError {
     let unknown = |why: String| ForwardError::Unknown(why);
     match response.status() {
         StatusCode::OK => {}
-        // The leader was downgraded to a version without batches.
+        // The leader was restarted with a version without batches, so its term is over.
         StatusCode::NOT_FOUND => {
             return ForwardError::NeverSent("it does not support batches".to_owned());
         }
-        _ => return unknown(refusal(response, Some(leader.identity.cluster_id)).await.to_string()),
+        _ => return unknown(refusal(response, Some(cluster_id)).await.to_string()),
     }
     if let Err(error) = understood(&response) {
         return unknown(error.to_string());
@@ -319,21 +315,13 @@ mod tests {
     use super::*;
     use crate::proto::{Command, Put, command::Op, forward_request::Request};
 
-    fn leader(id: u64) -> Leader {
-        Leader { id, url: format!("http://{id}"), identity: Identity::default() }
-    }
-
-    fn enter(
-        queue: &mut Queue,
-        leader: Leader,
-        bytes: usize,
-    ) -> (u64, oneshot::Receiver<ForwardResult>) {
+    fn enter(queue: &mut Queue, bytes: usize) -> (u64, oneshot::Receiver<ForwardResult>) {
         let (answer, answered) = oneshot::channel();
         let request = ForwardRequest {
             request: Some(Request::Command(Command::default())),
             timeout_ms: bytes as u64,
         };
-        let ticket = queue.enter(leader, request, Duration::ZERO, answer).expect("room");
+        let ticket = queue.enter(request, Duration::ZERO, answer).expect("room");
         (ticket, answered)
     }
 
@@ -342,14 +330,11 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_has_one_leader_and_only_commands_whose_callers_still_wait() {
+    fn a_batch_has_only_commands_whose_callers_still_wait() {
         let mut queue = Queue::default();
-        let mut waiting: Vec<_> =
-            [1, 1, 1, 2, 1].map(|id| enter(&mut queue, leader(id), 1)).into_iter().collect();
+        let mut waiting: Vec<_> = iter::repeat_with(|| enter(&mut queue, 1)).take(3).collect();
         drop(waiting.remove(1));
         assert_eq!(tickets(&queue.take()), [0, 2]);
-        assert_eq!(tickets(&queue.take()), [3]);
-        assert_eq!(tickets(&queue.take()), [4]);
         assert!(queue.take().is_empty());
         assert_eq!(queue.bytes, 0);
     }
@@ -357,8 +342,7 @@ mod tests {
     #[test]
     fn a_withdrawn_command_is_not_sent() {
         let mut queue = Queue::default();
-        let waiting: Vec<_> =
-            iter::repeat_with(|| enter(&mut queue, leader(1), 1)).take(3).collect();
+        let waiting: Vec<_> = iter::repeat_with(|| enter(&mut queue, 1)).take(3).collect();
         assert!(queue.withdraw(1));
         assert!(!queue.withdraw(1), "it is gone");
         assert_eq!(tickets(&queue.take()), [0, 2]);
@@ -368,22 +352,22 @@ mod tests {
 
     #[test]
     fn a_call_slot_is_released_however_the_call_ends() {
-        let batches = Batches::new(Dialer::new(reqwest::Client::builder).expect("a client"));
+        let queue = Arc::new(Mutex::new(Queue::default()));
         let mut waiting = Vec::new();
-        let mut enter = || waiting.push(enter(&mut batches.queue.lock(), leader(1), 1));
+        let mut enter = || waiting.push(enter(&mut queue.lock(), 1));
         let mut turns = Vec::new();
         for _ in 0..MAX_CALLS {
             enter();
-            turns.push(batches.take_turn().expect("a turn"));
+            turns.push(Turn::take(&queue).expect("a turn"));
         }
         enter();
-        assert!(batches.take_turn().is_none(), "all are taken");
+        assert!(Turn::take(&queue).is_none(), "all are taken");
         let mut last = turns.pop().expect("a turn");
         assert_eq!(last.next().len(), MAX_CALLS + 1);
         assert!(last.next().is_empty(), "and so it ends");
         drop(last);
         drop(turns.pop());
-        assert_eq!(batches.queue.lock().calls, MAX_CALLS - 2);
+        assert_eq!(queue.lock().calls, MAX_CALLS - 2);
     }
 
     #[test]
@@ -398,7 +382,7 @@ mod tests {
             let request =
                 ForwardRequest { request: Some(Request::Command(command)), timeout_ms: 1 };
             let (answer, _) = oneshot::channel();
-            queue.enter(leader(1), request, Duration::ZERO, answer).is_none()
+            queue.enter(request, Duration::ZERO, answer).is_err()
         };
         assert!((0..15).all(|_| !full(4 << 20)));
         assert!(full(4 << 20), "too many bytes");
@@ -410,7 +394,7 @@ mod tests {
     fn batches_are_bounded() {
         let mut queue = Queue::default();
         let waiting: Vec<_> =
-            iter::repeat_with(|| enter(&mut queue, leader(1), 1)).take(MAX_BATCH + 1).collect();
+            iter::repeat_with(|| enter(&mut queue, 1)).take(MAX_BATCH + 1).collect();
         assert_eq!(queue.take().len(), MAX_BATCH);
         assert_eq!(queue.take().len(), 1);
         drop(waiting);

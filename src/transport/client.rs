@@ -4,43 +4,26 @@
 //! request only if no byte of it was written. Streams use HTTP/1.1, so that each has its own
 //! connection and large transfers delay no other stream.
 
-use std::{collections::BTreeSet, error::Error, fmt, sync::Arc, time::Duration};
+use std::{error::Error, fmt, time::Duration};
 
 use axum::http::{HeaderMap, StatusCode};
 use bytes::{Bytes, BytesMut};
-use parking_lot::Mutex;
 use prost::Message as _;
 use reqwest::{Client, RequestBuilder, Response, redirect, retry};
-use tokio::{sync::Semaphore, time};
 
-use super::{
-    batches::{Batches, Leader},
-    headers::{self, CLUSTER},
-};
+use super::headers::{self, CLUSTER};
 use crate::{
     error::Fatal,
     net::{dialer::Dialer, tls},
     proto::{
-        ForwardRequest, ForwardResponse, FoundingHello, FoundingRecord, Identity, JoinRequest,
-        JoinResponse, Members, Progress, forward_request::Request,
+        FoundingHello, FoundingRecord, Identity, JoinRequest, JoinResponse, Members, Progress,
     },
     raftlog::DurableState,
-    version::{BATCHES, Versions},
+    version::Versions,
 };
 
 /// Timeout of calls that only ask a peer for information.
 const QUESTION_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Maximum number of concurrent requests that are forwarded without a batch. Each has its own
-/// connection, and eight followers must not use up the leader's connection limit for peers.
-const MAX_FORWARDS: usize = 96;
-
-/// The same for requests about leases. They have a limit of their own, so that writes cannot keep a
-/// lease from being renewed.
-const MAX_LEASE_FORWARDS: usize = 32;
-
-/// Maximum time for a request to wait until it can be forwarded.
-pub(super) const FORWARD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Timeout of calls for which the peer has to write: binding an incarnation, or a durable promise.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -59,12 +42,6 @@ const MAX_REFUSAL_BYTES: usize = 512;
 #[derive(Debug, Clone)]
 pub struct PeerClient {
     http: Dialer,
-    batches: Batches,
-    // Needs a lock, because every connection has a task. Held for one lookup.
-    /// Members whose last answer said that they support batches.
-    take_batches: Arc<Mutex<BTreeSet<u64>>>,
-    forwards: Arc<Semaphore>,
-    lease_forwards: Arc<Semaphore>,
 }
 
 /// Reason why a call got no answer.
@@ -156,10 +133,7 @@ impl PeerClient {
                 "check the limit on open files",
             )
         })?;
-        let forwards = Arc::new(Semaphore::new(MAX_FORWARDS));
-        let lease_forwards = Arc::new(Semaphore::new(MAX_LEASE_FORWARDS));
-        let batches = Batches::new(http.clone());
-        Ok(Self { http, batches, take_batches: Arc::default(), forwards, lease_forwards })
+        Ok(Self { http })
     }
 
     /// Returns what the peer knows about the bootstrap of its cluster.
@@ -252,70 +226,6 @@ impl PeerClient {
         answer(headers::identify(request, identity, to), Some(identity.cluster_id)).await
     }
 
-    /// Forwards a request to the leader `to` and waits for its answer. The wait takes at most
-    /// `timeout`, and a little longer if other requests are being forwarded.
-    ///
-    /// # Errors
-    /// Returns [`ForwardError::Busy`] if too many other requests were being forwarded, and
-    /// [`ForwardError::NeverSent`] only if there was no connection. Every other failure is
-    /// [`ForwardError::Unknown`], including a refusal.
-    pub async fn forward(
-        &self,
-        url: &str,
-        identity: &Identity,
-        to: u64,
-        request: ForwardRequest,
-        timeout: Duration,
-    ) -> Result<ForwardResponse, ForwardError> {
-        let leader = Leader { id: to, url: url.to_owned(), identity: *identity };
-        let is_command = matches!(request.request, Some(Request::Command(_)));
-        if is_command && self.take_batches.lock().contains(&to) {
-            let told = self.batches.forward(leader, request, timeout).await;
-            if matches!(told, Err(ForwardError::NeverSent(_))) {
-                // The leader may have been downgraded, or may come back downgraded.
-                self.take_batches.lock().remove(&to);
-            }
-            return told;
-        }
-        let this = self.clone();
-        // Boxed, because this future is large and seldom needed.
-        let call = async move { Box::pin(this.forward_alone(leader, request, timeout)).await };
-        if !is_command {
-            return call.await;
-        }
-        // In a task of its own, because the caller may get its answer earlier and stop waiting. The
-        // leader's answer is still needed: it shows whether the leader supports batches.
-        let stopping = |_| Err(ForwardError::Unknown("this node is stopping".to_owned()));
-        tokio::spawn(call).await.unwrap_or_else(stopping)
-    }
-
-    async fn forward_alone(
-        &self,
-        leader: Leader,
-        request: ForwardRequest,
-        timeout: Duration,
-    ) -> Result<ForwardResponse, ForwardError> {
-        let Leader { id, url, identity } = leader;
-        let turns = match request.request {
-            Some(Request::KeepAlive(_) | Request::TimeToLive(_)) => &self.lease_forwards,
-            _ => &self.forwards,
-        };
-        let turn = time::timeout(FORWARD_TIMEOUT.min(timeout), turns.acquire());
-        let Ok(Ok(_turn)) = turn.await else { return Err(ForwardError::Busy) };
-        let body = request.encode_to_vec();
-        let request = self.http.post(format!("{url}/raft/forward")).timeout(timeout).body(body);
-        let request = headers::identify(request, &identity, id);
-        let answered = versioned_answer(request, Some(identity.cluster_id)).await;
-        let (versions, answer) = answered.map_err(|error| match error {
-            CallError::NotConnected(why) => ForwardError::NeverSent(why),
-            other => ForwardError::Unknown(other.to_string()),
-        })?;
-        if versions.newest() >= BATCHES {
-            self.take_batches.lock().insert(id);
-        }
-        Ok(answer)
-    }
-
     /// Returns a request to the peer `to`, to which the caller adds a streamed body.
     pub(super) fn stream(
         &self,
@@ -333,15 +243,15 @@ async fn answer<M: prost::Message + Default>(
     request: RequestBuilder,
     own_cluster: Option<u64>,
 ) -> Result<M, CallError> {
-    versioned_answer(request, own_cluster).await.map(|(_, answer)| answer)
+    let response = request.send().await.map_err(|error| call_error(&error))?;
+    versioned_answer(response, own_cluster).await.map(|(_, answer)| answer)
 }
 
-/// Does the same as [`answer`], and also returns the protocols that the peer supports.
-async fn versioned_answer<M: prost::Message + Default>(
-    request: RequestBuilder,
+/// Decodes an answer, and also returns the protocols that the peer supports.
+pub(super) async fn versioned_answer<M: prost::Message + Default>(
+    response: Response,
     own_cluster: Option<u64>,
 ) -> Result<(Versions, M), CallError> {
-    let response = request.send().await.map_err(|error| call_error(&error))?;
     let versions = understood(&response)?;
     if response.status() != StatusCode::OK {
         return Err(refusal(response, own_cluster).await);

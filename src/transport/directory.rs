@@ -5,16 +5,21 @@
 //! this member refused that leader, it could never receive the missing entries. So the directory
 //! also accepts what known peers report. Such reports add to the applied state and never contradict
 //! it.
+//!
+//! [`Directory::peer_url`] says where a member is reached now, for every kind of traffic.
+
+mod address;
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, OnceLock},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
+use self::address::Address;
 use crate::{
     config::is_https,
     metrics::{PeerTraffic, Traffic},
@@ -39,13 +44,6 @@ pub enum Verdict {
     WrongIncarnation,
 }
 
-/// Open stream of messages from this member to a peer.
-#[derive(Debug)]
-pub(super) struct Link {
-    pub since: Instant,
-    pub url: String,
-}
-
 /// Present members of the cluster. Clones share the same data.
 #[derive(Debug, Clone)]
 pub struct Directory {
@@ -59,10 +57,14 @@ struct DirectoryState {
     // merged members are built, and never during a wait.
     sources: Mutex<Sources>,
     merged: watch::Sender<Arc<Members>>,
-    // Needs a lock, because each stream has a task. Held for one lookup.
-    links: Mutex<BTreeMap<u64, Link>>,
-    /// URL at which the peers find this member, even if the applied state has another.
-    own_url: OnceLock<String>,
+    // Needs a lock, because each stream has a task. Held for one lookup, and never while `sources`
+    // is being locked.
+    /// Time since which the stream of messages to a peer is open.
+    links: Mutex<BTreeMap<u64, Instant>>,
+    /// Notified when the result of `reached_urls` may have changed.
+    reached: Notify,
+    /// This member's durable term.
+    term: watch::Sender<u64>,
     // Needs a lock, because the raft task sets it and connection tasks compare with it. Held for
     // one comparison.
     word: Mutex<(DurableState, Arc<PeerStates>)>,
@@ -77,26 +79,33 @@ struct Sources {
     /// Reports of peers: members that the applied state lacks, and other URLs of members that it
     /// has.
     unconfirmed: BTreeMap<u64, Member>,
+    /// Has an entry for every applied member, including this one.
+    addresses: BTreeMap<u64, Address>,
 }
 
 impl Directory {
     /// Returns a directory for the member `identity`, with the members from its applied state.
     pub fn new(identity: Identity, applied: Arc<Members>) -> Self {
-        let (merged, _) = watch::channel(Arc::clone(&applied));
-        let sources = Mutex::new(Sources { applied, unconfirmed: BTreeMap::new() });
-        let (own_url, word, links, traffic) = Default::default();
-        Self {
+        let sources = Sources {
+            applied: Arc::default(),
+            unconfirmed: BTreeMap::new(),
+            addresses: BTreeMap::new(),
+        };
+        let directory = Self {
             shared: Arc::new(DirectoryState {
                 identity,
-                sources,
-                merged,
-                links,
-                own_url,
-                word,
-                traffic,
+                sources: Mutex::new(sources),
+                merged: watch::Sender::default(),
+                links: Mutex::default(),
+                reached: Notify::new(),
+                term: watch::Sender::new(0),
+                word: Mutex::default(),
+                traffic: Traffic::default(),
                 lineage: Mutex::default(),
             }),
-        }
+        };
+        directory.set(applied);
+        directory
     }
 
     /// Returns the counters of the traffic with a member.
@@ -122,6 +131,13 @@ impl Directory {
     /// caller does this before it sends any message that depends on the former.
     pub fn set_durable_states(&self, own: DurableState, others: Arc<PeerStates>) {
         *self.shared.word.lock() = (own, others);
+        self.shared.term.send_if_modified(|term| std::mem::replace(term, own.term) != own.term);
+    }
+
+    /// Returns a future that completes when this member's present term is over.
+    pub(super) fn end_of_term(&self) -> impl Future<Output = ()> + use<> {
+        let mut term = self.shared.term.subscribe();
+        async move { term.changed().await.unwrap_or_default() }
     }
 
     /// Returns the durable state of this member.
@@ -141,20 +157,17 @@ impl Directory {
         Arc::clone(&self.shared.sources.lock().applied)
     }
 
-    /// Replaces the applied members after a membership change. Keeps the previous URL of a member
-    /// that has moved, because the member may still listen there and can learn of the move only
-    /// there.
+    /// Replaces the applied members after a membership change.
     pub fn set(&self, applied: Arc<Members>) {
         let mut sources = self.shared.sources.lock();
-        let previous = std::mem::replace(&mut sources.applied, Arc::clone(&applied));
-        for member in &previous.members {
-            let moved = find(&applied, member.id).is_some_and(|m| m.peer_url != member.peer_url);
-            if moved && !sources.unconfirmed.contains_key(&member.id) {
-                sources.remember(member.clone());
-            }
+        sources.addresses.retain(|id, _| !applied.removed_ids.contains(id));
+        for member in &applied.members {
+            sources.address(member.id).reached.get_or_insert_with(|| member.peer_url.clone());
         }
         sources.unconfirmed.retain(|id, unconfirmed| is_news(&applied, *id, &unconfirmed.peer_url));
+        sources.applied = applied;
         self.publish(&sources);
+        self.shared.reached.notify_one();
     }
 
     /// Adds a known peer's report about members that the applied state lacks, or for which it has
@@ -175,14 +188,14 @@ impl Directory {
     /// Stores the URL that a known peer reports for itself.
     pub fn claim(&self, id: u64, peer_url: &str) {
         let mut sources = self.shared.sources.lock();
-        if find(&sources.applied, id).is_none() {
-            return;
+        if sources.member(id).is_some() {
+            sources.address(id).claimed = Some(peer_url.to_owned());
         }
-        if is_news(&sources.applied, id, peer_url) {
-            sources.remember(Member { id, peer_url: peer_url.to_owned(), ..Member::default() });
-        } else {
-            sources.unconfirmed.remove(&id);
-        }
+    }
+
+    /// Adds a URL from this member's flags at which a peer may be found.
+    pub fn suggest(&self, id: u64, peer_url: &str) {
+        self.shared.sources.lock().address(id).suggest(peer_url);
     }
 
     /// Checks the identity of a sender.
@@ -204,65 +217,122 @@ impl Directory {
         }
     }
 
-    /// Sets the URL at which the peers find this member. Only the first call has an effect: the
-    /// member listens there until its next start, even if it is moved meanwhile.
+    /// Sets the URL that this member announces to its peers: the one at which it listens. A change
+    /// of its listed URL has no effect on that.
     pub fn set_own_url(&self, url: String) {
-        let _first_counts = self.shared.own_url.set(url);
+        self.shared.sources.lock().address(self.shared.identity.member_id).claimed = Some(url);
     }
 
-    /// Returns the URL at which the peers find this member, if it is known.
+    /// Returns the URL that this member announces to its peers, if it is known.
     pub fn own_url(&self) -> Option<String> {
-        let applied = || self.peer_url(self.shared.identity.member_id);
-        self.shared.own_url.get().cloned().or_else(applied)
+        let id = self.shared.identity.member_id;
+        let sources = self.shared.sources.lock();
+        let claimed = sources.addresses.get(&id).and_then(|address| address.claimed.clone());
+        claimed.or_else(|| sources.member(id).map(|member| member.peer_url.clone()))
     }
 
-    /// Returns the peer URL of a member, if the member is known. Prefers the URL of the open stream
-    /// if the member has several.
+    /// Returns the URL at which a member is reached now, if the member is known. All calls to a
+    /// member go there. Only the streams try its other URLs, and change this one when they succeed.
     pub fn peer_url(&self, id: u64) -> Option<String> {
-        let members = self.shared.merged.borrow();
-        let member = find(&members, id)?;
-        match self.shared.links.lock().get(&id) {
-            Some(Link { url, .. }) if member.more_peer_urls.contains(url) => Some(url.clone()),
-            _ => Some(member.peer_url.clone()),
+        self.peer_urls(id).into_iter().next()
+    }
+
+    /// Returns all URLs at which a member may be found, beginning with [`peer_url`](Self::peer_url).
+    /// Returns none for an unknown member.
+    pub fn peer_urls(&self, id: u64) -> Vec<String> {
+        let sources = self.shared.sources.lock();
+        let Some(listed) = sources.member(id) else { return Vec::new() };
+        let own = sources.reached(self.shared.identity.member_id);
+        let accepts_plain = own.is_some_and(|url| !is_https(url));
+        let blank = Address::default();
+        let address = sources.addresses.get(&id).unwrap_or(&blank);
+        address.urls(listed, sources.unconfirmed.get(&id), accepts_plain)
+    }
+
+    /// Returns the listed URLs to which a stream that is open at `url` should move once the member
+    /// answers there. A stream with TLS that works is never given up for one without.
+    pub(super) fn better_urls(&self, id: u64, url: &str) -> Vec<String> {
+        let mut listed = self.shared.sources.lock().member(id).map_or(vec![], Member::peer_urls);
+        if listed.iter().any(|listed| listed == url) {
+            return Vec::new();
+        }
+        listed.retain(|listed| is_https(listed) || !is_https(url));
+        listed
+    }
+
+    /// Returns all members except this one, each with its [`peer_url`](Self::peer_url).
+    pub fn peers(&self) -> Vec<(u64, String)> {
+        let members = Arc::clone(&self.shared.merged.borrow());
+        let ids = members.members.iter().map(|member| member.id);
+        ids.filter(|id| *id != self.shared.identity.member_id)
+            .filter_map(|id| Some((id, self.peer_url(id)?)))
+            .collect()
+    }
+
+    /// Returns the URL at which each member was last reached, including this one. The next start
+    /// needs them, because the listed URLs may all be wrong.
+    pub fn reached_urls(&self) -> BTreeMap<u64, String> {
+        let sources = self.shared.sources.lock();
+        let addresses = sources.addresses.iter();
+        addresses.filter_map(|(id, address)| Some((*id, address.reached.clone()?))).collect()
+    }
+
+    /// Waits until [`reached_urls`](Self::reached_urls) may have changed. Serves only one task.
+    pub async fn reached_urls_changed(&self) {
+        self.shared.reached.notified().await;
+    }
+
+    /// Sets the URL at which a member was last reached, unless an open stream knows better.
+    pub fn set_reached_url(&self, id: u64, url: String) {
+        let mut sources = self.shared.sources.lock();
+        if self.connected_for(id).is_none() {
+            sources.address(id).reached = Some(url);
+            self.shared.reached.notify_one();
         }
     }
 
     /// Returns for how long the stream to a peer has been open, or `None` if it is not.
     pub fn connected_for(&self, peer: u64) -> Option<Duration> {
-        self.shared.links.lock().get(&peer).map(|link| link.since.elapsed())
+        self.shared.links.lock().get(&peer).map(Instant::elapsed)
     }
 
-    pub(super) fn set_link(&self, peer: u64, link: Option<Link>) {
-        let mut links = self.shared.links.lock();
-        links.remove(&peer);
-        links.extend(link.map(|link| (peer, link)));
-    }
-
-    /// Returns the URLs at which a member may be reached: first the applied ones, then those of
-    /// another report. Returns none for an unknown member. A wrong URL is harmless, because a
-    /// member refuses requests that are meant for another.
-    ///
-    /// Returns only https URLs if the applied one is for TLS. Otherwise anybody who blocks that
-    /// port would get all messages in clear.
-    pub fn peer_urls(&self, id: u64) -> Vec<String> {
-        let sources = self.shared.sources.lock();
-        let said = [find(&sources.applied, id), sources.unconfirmed.get(&id)];
-        let mut urls: Vec<_> = said.into_iter().flatten().flat_map(Member::peer_urls).collect();
-        if urls.first().is_some_and(|url| is_https(url)) {
-            urls.retain(|url| is_https(url));
+    /// Records the URL at which a peer has accepted the stream of messages, or the stream's end.
+    pub(super) fn set_link(&self, peer: u64, url: Option<&str>) {
+        let mut sources = self.shared.sources.lock();
+        let Some(url) = url else {
+            self.shared.links.lock().remove(&peer);
+            return;
+        };
+        self.shared.links.lock().insert(peer, Instant::now());
+        // Guesses would only delay later attempts to connect.
+        if find(&sources.applied, peer).is_some() {
+            sources.unconfirmed.remove(&peer);
         }
-        urls
+        let address = sources.address(peer);
+        address.suggested.clear();
+        address.reached = Some(url.to_owned());
+        self.shared.reached.notify_one();
     }
 
-    /// Returns all members except this one, as (id, URL).
-    pub fn peers(&self) -> Vec<(u64, String)> {
-        let members = Arc::clone(&self.shared.merged.borrow());
-        members
-            .members
-            .iter()
-            .filter(|member| member.id != self.shared.identity.member_id)
-            .map(|member| (member.id, member.peer_url.clone()))
-            .collect()
+    /// Records whether a peer has opened its stream to this member with TLS.
+    pub(super) fn note_stream_from(&self, peer: u64, has_tls: bool) {
+        self.shared.sources.lock().address(peer).calls_with_tls = has_tls;
+    }
+
+    /// Returns whether this member would keep a quorum if it refused plain connections: a majority
+    /// of the voters reach it with TLS, and it reaches them with the scheme of their listed URLs.
+    pub fn has_quorum_with_tls(&self) -> bool {
+        let sources = self.shared.sources.lock();
+        let voters = || sources.applied.members.iter().filter(|member| !member.learner);
+        let is_secure = |member: &Member| {
+            let is_reached = |url| is_https(url) || !is_https(&member.peer_url);
+            sources.addresses.get(&member.id).is_some_and(|address| address.calls_with_tls)
+                && sources.reached(member.id).is_some_and(is_reached)
+                && self.connected_for(member.id).is_some()
+        };
+        let own = self.shared.identity.member_id;
+        let secure = voters().filter(|member| member.id == own || is_secure(member));
+        2 * secure.count() > voters().count()
     }
 
     /// Subscribes to changes of the members, including those known only from peers.
@@ -283,6 +353,19 @@ impl Directory {
 }
 
 impl Sources {
+    /// Returns a member's applied entry, or else the one that a peer has reported.
+    fn member(&self, id: u64) -> Option<&Member> {
+        find(&self.applied, id).or_else(|| self.unconfirmed.get(&id))
+    }
+
+    fn address(&mut self, id: u64) -> &mut Address {
+        self.addresses.entry(id).or_default()
+    }
+
+    fn reached(&self, id: u64) -> Option<&str> {
+        self.addresses.get(&id)?.reached.as_deref()
+    }
+
     fn remember(&mut self, member: Member) {
         if self.unconfirmed.len() < MAX_UNCONFIRMED || self.unconfirmed.contains_key(&member.id) {
             self.unconfirmed.insert(member.id, member);
@@ -377,9 +460,6 @@ mod tests {
         assert_eq!(directory.peer_urls(2), ["http://h:2", "http://new:2"]);
         assert_eq!(directory.peer_url(2).as_deref(), Some("http://h:2"));
         assert!(directory.peer_urls(4).is_empty(), "a stranger has no say");
-        let moved = Member { peer_url: "http://new:2".to_owned(), ..member(2, 22) };
-        directory.set(Arc::new(members(vec![member(1, 11), moved], vec![9])));
-        assert_eq!(directory.peer_urls(2), ["http://new:2"]);
     }
 
     #[test]
@@ -389,18 +469,19 @@ mod tests {
         directory.set_own_url("http://new:1".to_owned());
         directory.set(Arc::new(members(vec![member(1, 11), member(2, 22)], vec![9])));
         assert_eq!(directory.own_url().as_deref(), Some("http://new:1"));
-        assert_eq!(directory.peer_url(1).as_deref(), Some("http://h:1"));
     }
 
     #[test]
-    fn a_member_with_tls_is_never_called_without_it() {
+    fn plain_connections_are_needed_until_a_quorum_uses_tls() {
         let directory = directory();
-        directory.claim(2, "https://h:2");
-        assert_eq!(directory.peer_urls(2), ["http://h:2", "https://h:2"], "it may change over");
-        let changed = Member { peer_url: "https://h:2".to_owned(), ..member(2, 22) };
-        directory.set(Arc::new(members(vec![member(1, 11), changed], vec![9])));
-        directory.claim(2, "http://h:2");
-        assert_eq!(directory.peer_urls(2), ["https://h:2"]);
+        directory.set_link(3, Some("http://h:3"));
+        directory.note_stream_from(3, false);
+        directory.note_stream_from(2, true);
+        assert!(!directory.has_quorum_with_tls(), "member 2 is not reached");
+        directory.set_link(2, Some("http://h:2"));
+        assert!(directory.has_quorum_with_tls());
+        list_at(&directory, "https://h:2");
+        assert!(!directory.has_quorum_with_tls(), "member 2 is still called without TLS");
     }
 
     #[test]
@@ -412,17 +493,38 @@ mod tests {
         assert!(!follow.has_changed().expect("the directory lives"));
     }
 
+    fn list_at(directory: &Directory, url: &str) {
+        let moved = Member { peer_url: url.to_owned(), ..member(2, 22) };
+        directory.set(Arc::new(members(vec![member(1, 11), moved], vec![9])));
+    }
+
     #[test]
-    fn the_old_url_of_a_moved_member_is_tried_until_it_claims_the_new_one() {
+    fn a_member_is_reached_at_its_old_url_until_it_answers_at_another() {
         let directory = directory();
-        let mut moved = Members::clone(&directory.applied());
-        let member = moved.members.iter_mut().find(|member| member.id == 2).unwrap();
-        let old = std::mem::replace(&mut member.peer_url, "http://moved:2".to_owned());
-        directory.set(Arc::new(moved));
-        assert_eq!(directory.peer_urls(2), ["http://moved:2", old.as_str()]);
-        directory.claim(2, &old);
-        assert_eq!(directory.peer_urls(2), ["http://moved:2", old.as_str()]);
-        directory.claim(2, "http://moved:2");
+        for wrong in ["http://wrong:2", "https://h:2", "http://moved:2"] {
+            list_at(&directory, wrong);
+            directory.claim(2, wrong);
+            assert_eq!(directory.peer_urls(2), ["http://h:2", wrong]);
+            assert_eq!(directory.peers(), [(2, "http://h:2".to_owned())]);
+            assert_eq!(directory.better_urls(2, "http://h:2"), [wrong]);
+        }
+        directory.suggest(2, "http://flags:2");
+        directory.set_link(2, Some("http://moved:2"));
         assert_eq!(directory.peer_urls(2), ["http://moved:2"]);
+        assert!(directory.better_urls(2, "http://moved:2").is_empty());
+        assert!(directory.better_urls(2, "https://h:2").is_empty(), "TLS is kept");
+    }
+
+    #[test]
+    fn a_stored_url_counts_unless_a_stream_is_open() {
+        let directory = directory();
+        directory.set_link(3, Some("http://h:3"));
+        for id in [2, 3] {
+            directory.set_reached_url(id, "http://stored:1".to_owned());
+        }
+        assert_eq!(directory.peer_urls(2), ["http://stored:1", "http://h:2"]);
+        assert_eq!(directory.reached_urls()[&3], "http://h:3");
+        directory.set(Arc::new(members(vec![member(1, 11)], vec![2, 3, 9])));
+        assert_eq!(directory.reached_urls().into_keys().collect::<Vec<_>>(), [1]);
     }
 }

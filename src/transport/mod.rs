@@ -18,6 +18,7 @@
 mod batches;
 pub mod client;
 pub mod directory;
+mod forwarder;
 pub mod frame;
 #[doc(hidden)]
 pub mod fuzzing;
@@ -47,6 +48,7 @@ use crate::{
 
 pub use client::{CallError, ForwardError, PeerClient};
 pub use directory::{Directory, Verdict};
+pub use forwarder::Forwarder;
 pub use inbox::{Inbox, Mailbox, Refused};
 pub use outbox::Outboxes;
 pub use server::ServerOptions;

@@ -42,7 +42,10 @@ use super::{
     snapshot,
 };
 use crate::{
-    net::throttle::{LOG_INTERVAL, Throttle},
+    net::{
+        identity::TlsIdentity,
+        throttle::{LOG_INTERVAL, Throttle},
+    },
     proto::{ForwardBatch, ForwardRequest, FoundingRecord, JoinRequest},
     raftlog::DurableState,
 };
@@ -192,7 +195,10 @@ async fn receive_snapshot(
         return Err(Refusal::new(StatusCode::CONFLICT, why));
     };
     let from = caller.from;
-    let body = request.into_body().into_data_stream();
+    // Raft ignores the snapshot of an earlier term, and a leader that fell silent must not keep the
+    // next one from sending its own.
+    let body = request.into_body().into_data_stream().take_until(joined.directory.end_of_term());
+    let body = Body::from_stream(body).into_data_stream();
     let to = joined.directory.identity().member_id;
     let receiver = Arc::clone(&server);
     // Needs a task of its own. Otherwise a caller that disconnects could stop it between a failure
@@ -428,6 +434,8 @@ impl Server {
         request: Request,
     ) -> Result<Response, Refusal> {
         let (caller, joined) = self.admit(request.headers())?;
+        let has_tls = request.extensions().get::<TlsIdentity>().is_some();
+        joined.directory.note_stream_from(caller.from, has_tls);
         let end = self.options.shutdown.child_token();
         if let Some(older) = self.streams.lock().insert((caller.from, kind), end.clone()) {
             older.cancel();

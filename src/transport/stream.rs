@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 use super::{
     Dismissal, OnDismissed, Timing,
     client::{self, CallError, PeerClient},
-    directory::{Directory, Link},
+    directory::Directory,
     frame, headers,
     inbox::Inbox,
     outbox::{Losses, OutboxReceiver, StreamKind},
@@ -40,6 +40,9 @@ const BATCHES: usize = 2;
 /// Minimum interval between log lines about a peer that stays unreachable for the same reason.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(30);
 
+/// Interval at which a stream looks for its peer at listed URLs other than its own.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+
 /// Time for a peer to read the end of a stream.
 const FAREWELL: Duration = Duration::from_secs(1);
 
@@ -52,6 +55,31 @@ pub(super) struct Context {
     pub(super) on_dismissed: OnDismissed,
     pub(super) shutdown: CancellationToken,
     pub(super) logger: Logger,
+}
+
+impl Context {
+    /// Waits until the stream at `url` should be opened elsewhere: because the peer answers at a
+    /// listed URL, or because `url` must no longer be used. Returns the URL to try first.
+    async fn until_moved(&self, peer: u64, url: &str) -> String {
+        let directory = &self.directory;
+        let mut members = directory.subscribe();
+        loop {
+            let urls = directory.peer_urls(peer);
+            if let Some(first) = urls.first().filter(|_| !urls.iter().any(|it| it == url)) {
+                return first.clone();
+            }
+            for better in directory.better_urls(peer, url) {
+                // This call passes the same checks of identity as a stream.
+                let durable_state = directory.durable_state();
+                let probe =
+                    self.client.members(&better, directory.identity(), &durable_state, peer);
+                if probe.await.is_ok() {
+                    return better;
+                }
+            }
+            let _either = time::timeout(PROBE_INTERVAL, members.changed()).await;
+        }
+    }
 }
 
 /// Stream to one peer, across all its connections.
@@ -72,8 +100,8 @@ pub(super) struct Lane {
 enum Ended {
     /// The peer was removed, and all messages were sent.
     Drained,
-    /// The peer has a new URL.
-    Moved,
+    /// The peer is to be looked for at this URL.
+    Moved(String),
     /// The peer must check a newer lineage before it gets the next batch.
     LineageGrew,
     /// The connection failed.
@@ -96,40 +124,28 @@ impl Lane {
     /// Runs until the peer is removed, which drops the sender of the queue.
     pub(super) async fn run(mut self) {
         let mut pause = MIN_PAUSE;
-        let mut attempt = 0;
+        let mut moved_to = None;
         loop {
             self.members.mark_unchanged();
-            let urls = self.context.directory.peer_urls(self.peer);
-            let Some(url) = urls.get(attempt % urls.len().max(1)).cloned() else {
-                if self.waiting.is_closed() {
-                    return;
-                }
-                self.pause(pause).await;
-                continue;
-            };
-            match self.connect(&url).await {
-                Ok((frames, response)) => {
-                    // In etcd's words, because start scripts wait for them.
-                    info!(self.context.logger,
-                        "established TCP streaming connection with remote peer";
-                        "peer" => self.peer, "url" => &url, "stream" => self.kind.path());
-                    self.said = None;
-                    pause = MIN_PAUSE;
-                    self.traffic.streams.inc();
-                    let since = Instant::now().into_std();
-                    self.report(Some(Link { since, url: url.clone() }));
-                    let ended = self.serve(&url, frames, response).await;
-                    self.report(None);
-                    self.traffic.streams.dec();
-                    match ended {
-                        Ended::Drained => return,
-                        Ended::Moved | Ended::LineageGrew => continue,
-                        Ended::Broke(why) => self.complain(&url, &why),
+            if let Some((url, frames, response)) = self.find_peer(moved_to.take()).await {
+                // In etcd's words, because start scripts wait for them.
+                info!(self.context.logger, "established TCP streaming connection with remote peer";
+                    "peer" => self.peer, "url" => &url, "stream" => self.kind.path());
+                self.said = None;
+                pause = MIN_PAUSE;
+                self.traffic.streams.inc();
+                self.report(Some(&url));
+                let ended = self.serve(&url, frames, response).await;
+                self.report(None);
+                self.traffic.streams.dec();
+                match ended {
+                    Ended::Drained => return,
+                    Ended::Moved(url) => {
+                        moved_to = Some(url);
+                        continue;
                     }
-                }
-                Err(failure) => {
-                    self.refused(&url, &failure);
-                    attempt += 1;
+                    Ended::LineageGrew => continue,
+                    Ended::Broke(why) => self.complain(&url, &why),
                 }
             }
             self.waiting.clear();
@@ -142,10 +158,24 @@ impl Lane {
         }
     }
 
+    /// Opens the stream at the first URL at which the peer accepts it, beginning with `first`.
+    async fn find_peer(
+        &mut self,
+        first: Option<String>,
+    ) -> Option<(String, mpsc::Sender<Bytes>, Response)> {
+        for url in first.into_iter().chain(self.context.directory.peer_urls(self.peer)) {
+            match self.connect(&url).await {
+                Ok((frames, response)) => return Some((url, frames, response)),
+                Err(failure) => self.refused(&url, &failure),
+            }
+        }
+        None
+    }
+
     /// Publishes the state of the link. The stream that carries the heartbeats speaks for both.
-    fn report(&self, link: Option<Link>) {
+    fn report(&self, url: Option<&str>) {
         if self.kind == StreamKind::Messages {
-            self.context.directory.set_link(self.peer, link);
+            self.context.directory.set_link(self.peer, url);
         }
     }
 
@@ -217,6 +247,8 @@ impl Lane {
         let mut keep_alive = time::interval(timing.heartbeat);
         keep_alive.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut silence = pin!(time::sleep(timing.silence()));
+        let context = Arc::clone(&self.context);
+        let mut moved = pin!(context.until_moved(self.peer, url));
         let mut wrote = false;
         let ended = loop {
             tokio::select! {
@@ -251,12 +283,7 @@ impl Lane {
                     }
                     wrote = false;
                 }
-                Ok(()) = self.members.changed() => {
-                    let urls = self.context.directory.peer_urls(self.peer);
-                    if !urls.is_empty() && !urls.iter().any(|present| present == url) {
-                        return Ended::Moved;
-                    }
-                }
+                url = moved.as_mut() => break Ended::Moved(url),
             }
         };
         drop(frames);

@@ -136,6 +136,73 @@ async fn all_members_can_change_their_peer_urls_at_once() {
     cluster.assert_same_state().await;
 }
 
+/// Changes a member's listed URL, and waits until all live members have applied that.
+async fn list_at(cluster: &Cluster, id: u64, url: &str) {
+    let body = serde_json::json!({ "peer_url": url }).to_string();
+    cluster.http(1).expect(204, Method::PUT, &format!("/-/members/{id}"), &body).await;
+    assert_all_write(cluster).await;
+}
+
+async fn assert_all_write(cluster: &Cluster) {
+    for endpoint in cluster.endpoints() {
+        endpoint.put("key", "value").await;
+    }
+}
+
+#[tokio::test]
+async fn wrong_urls_of_all_members_cost_nothing_and_can_be_taken_back() {
+    let mut cluster = Cluster::start(3).await;
+    for _one_after_another in 0..2 {
+        for id in 1..=3 {
+            list_at(&cluster, id, &format!("http://127.0.0.1:{}", free_port())).await;
+        }
+    }
+    // Member 3 misses the next changes.
+    cluster.node_mut(3).kill();
+    assert_all_write(&cluster).await;
+    let occupied = [(); 3].map(|()| TcpListener::bind("127.0.0.1:0").expect("a free port"));
+    for (id, listener) in (1..).zip(&occupied) {
+        let address = listener.local_addr().expect("bound");
+        list_at(&cluster, id, &format!("http://{address}")).await;
+    }
+    // No member can listen at its listed URL, and the flags name none.
+    for id in 1..=3 {
+        cluster.node_mut(id).kill();
+        cluster.node_mut(id).unset("--cluster");
+    }
+    cluster.node_mut(1).spawn();
+    cluster.node_mut(2).start().await;
+    cluster.node_mut(3).start().await;
+    let expected: Vec<_> = (1..=3).map(|id| (id, cluster.node(id).peer_url(), false)).collect();
+    eventually("the members announce where they listen", async || {
+        (cluster.http(1).members().await == expected).then_some(())
+    })
+    .await;
+    cluster.assert_same_state().await;
+}
+
+#[tokio::test]
+async fn a_member_that_needs_a_snapshot_gets_it_after_all_have_moved() {
+    let mut cluster = Cluster::start_with(3, &[("--snapshot-count", "10")]).await;
+    cluster.node_mut(3).stop().await;
+    let needed = cluster.http(1).status("last_index").await + 2;
+    eventually("the logs are truncated", async || {
+        cluster.http(1).put("key", "value").await;
+        let first = cluster.http(1).status("first_index").await;
+        (first.min(cluster.http(2).status("first_index").await) > needed).then_some(())
+    })
+    .await;
+    for id in 1..=2 {
+        cluster.node_mut(id).stop().await;
+    }
+    for id in 1..=3 {
+        move_to_new_port(&mut cluster, id, 3);
+    }
+    cluster.start_all().await;
+    cluster.node(3).wait_log("installed the snapshot of").await;
+    cluster.assert_same_state().await;
+}
+
 #[tokio::test]
 async fn member_with_an_unavailable_address_starts_after_the_suggested_fix() {
     let mut cluster = Cluster::new(1);

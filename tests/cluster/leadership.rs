@@ -9,6 +9,7 @@ use std::{
 
 use nix::sys::signal::Signal;
 use reqwest::Method;
+use tokio::task::JoinSet;
 
 use crate::process::{Cluster, DEADLINE, eventually};
 
@@ -37,6 +38,49 @@ async fn leadership_transfer_to_a_dead_member_is_refused() {
     assert_eq!(reply.status, 409, "{}", reply.text());
     cluster.http(2).put("key", "value").await;
     cluster.node_mut(3).start().await;
+    cluster.assert_same_state().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_request_waits_for_a_silent_leader_once_there_is_a_new_one() {
+    // A request that waited for its timeout would outlast the test's deadline.
+    let mut cluster = Cluster::start_with(3, &[("--request-timeout", "10m")]).await;
+    cluster.lead(1).await;
+    cluster.http(1).expect(201, Method::POST, "/-/leases", r#"{"id":7,"ttl":600}"#).await;
+    for id in [2, 3] {
+        cluster.http(id).put("key", "value").await;
+    }
+    cluster.node_mut(1).pause();
+    let mut requests = JoinSet::new();
+    for number in 0..8 {
+        for id in [2, 3] {
+            for (method, path) in [
+                (Method::PUT, format!("/key-{id}-{number}")),
+                (Method::GET, "/key".to_owned()),
+                (Method::POST, "/-/leases/7/keepalive".to_owned()),
+                (Method::GET, "/-/leases/7".to_owned()),
+            ] {
+                let endpoint = cluster.http(id).clone();
+                requests.spawn(async move {
+                    let reply = endpoint.request(method.clone(), &path, "").await;
+                    (method, path, reply.expect("an answer").status)
+                });
+            }
+        }
+        // Keeps the writes from sharing a call, so that they occupy all calls.
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    let answers = tokio::time::timeout(DEADLINE, requests.join_all()).await.expect("all answers");
+    let mut unknown = 0;
+    for (method, path, status) in answers {
+        match status {
+            200 | 204 => {}
+            504 if method == Method::PUT => unknown += 1,
+            _ => panic!("{method} {path} got {status}"),
+        }
+    }
+    assert!(unknown < 16, "the writes that were not sent go to the new leader");
+    cluster.node_mut(1).resume();
     cluster.assert_same_state().await;
 }
 

@@ -151,3 +151,34 @@ async fn without_the_strict_check_a_removal_may_cost_the_quorum() {
     let left = site.call(leader, "cluster/member/remove", json!({"ID": follower["ID"]})).await;
     assert_eq!(left["members"].as_array().map(Vec::len), Some(2), "{left}");
 }
+
+#[tokio::test]
+async fn wrong_peer_urls_of_all_members_survive_a_restart_and_can_be_taken_back() {
+    let site = Site::new();
+    let list = site.cluster(2);
+    let start = || [0, 1].map(|member| site.start(member, &[&list]));
+    let assert_all_write = async || {
+        for member in 0..2 {
+            site.endpoint(member).put("key", "value").await;
+        }
+    };
+    let running = start();
+    for member in 0..2 {
+        site.ready(member).await;
+    }
+    let members = site.members(0).await;
+    let list_at = async |urls: [String; 2]| {
+        for (member, url) in members.iter().zip(urls) {
+            let request = json!({"ID": member["ID"], "peerURLs": [url]});
+            let answer = site.call(0, "cluster/member/update", request).await;
+            assert!(answer["members"].is_array(), "{answer}");
+            assert_all_write().await;
+        }
+    };
+    list_at([site.peer_url(0).replace("http", "https"), site.peer_url(3)]).await;
+    drop(running);
+    let _running = start();
+    assert_all_write().await;
+    list_at([site.peer_url(0), site.peer_url(1)]).await;
+    assert_eq!(site.members(1).await, members);
+}

@@ -79,6 +79,77 @@ async fn members_change_to_https_one_by_one_under_load() {
     finish(&cluster, writers, &stop).await;
 }
 
+/// Lists all members with this scheme, and checks after each change that all take writes.
+async fn list_with(cluster: &Cluster, scheme: &str) {
+    for (id, url) in (1..).zip(list(cluster, scheme).split(',')) {
+        let body = format!("{{\"peer_url\":\"{url}\"}}");
+        cluster.http(id).expect(204, Method::PUT, &format!("/-/members/{id}"), &body).await;
+        for endpoint in cluster.endpoints() {
+            endpoint.put("key", scheme).await;
+        }
+    }
+}
+
+async fn restart_all(cluster: &mut Cluster) {
+    for id in 1..=3 {
+        cluster.node_mut(id).kill();
+    }
+    cluster.start_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn https_urls_before_certificates_keep_the_quorum_and_can_be_taken_back() {
+    let mut cluster = Cluster::start(3).await;
+    list_with(&cluster, "https").await;
+    cluster.node(1).wait_log("but it does not listen with TLS").await;
+    list_with(&cluster, "http").await;
+    list_with(&cluster, "https").await;
+    restart_all(&mut cluster).await;
+    cluster.http(2).put("key", "restarted").await;
+    cluster.assert_same_state().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn plain_connections_end_only_once_tls_works_and_then_for_good() {
+    let mut cluster = Cluster::start(3).await;
+    list_with(&cluster, "https").await;
+    // No member trusts another's certificate.
+    for id in 1..=3 {
+        let authority = Authority::new(cluster.dir(), &format!("ca-{id}"));
+        let files = authority.issue(&format!("alone-{id}"), |_| {});
+        certify(&mut cluster, id, &authority, &files);
+    }
+    restart_all(&mut cluster).await;
+    cluster.http(2).put("key", "wrong certificates").await;
+
+    let authority = Authority::new(cluster.dir(), "ca");
+    let files = authority.issue("member", |_| {});
+    for id in 1..=3 {
+        certify(&mut cluster, id, &authority, &files);
+    }
+    restart_all(&mut cluster).await;
+    for id in 1..=3 {
+        let stored = cluster.node(id).data().join("reached-urls");
+        eventually("the change is complete", async || {
+            (!std::fs::read_to_string(&stored).ok()?.contains("http:")).then_some(())
+        })
+        .await;
+    }
+    restart_all(&mut cluster).await;
+    let plain = Endpoint::new(1, cluster.node(1).peer_port);
+    plain.expect(400, Method::GET, "/raft/founding", "").await;
+
+    // The flags still name http URLs, but a member that has used TLS does not start without.
+    let node = cluster.node_mut(1);
+    node.kill();
+    for option in ["--peer-cert-file", "--peer-key-file", "--peer-trusted-ca-file"] {
+        node.unset(option);
+    }
+    node.spawn();
+    assert_eq!(node.wait_exit(DEADLINE).await, Some(1));
+    assert!(node.failure().contains("it has no certificate"), "{}", node.failure());
+}
+
 /// Stops the writers, and checks that every acknowledged key is there.
 async fn finish(cluster: &Cluster, writers: Vec<JoinHandle<usize>>, stop: &AtomicBool) {
     stop.store(true, Ordering::Relaxed);

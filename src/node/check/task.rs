@@ -231,7 +231,7 @@ impl Handle {
         let hash = bytes::Bytes::copy_from_slice(&hash);
         let report = StateReport { member, position: Some(position), hash };
         let request = Request::StateReport(report);
-        let answer = self.forward(running, leader, request, self.deadline()).await;
+        let answer = self.forward(leader, request, self.deadline()).await;
         match answer.map(|answer| answer.result) {
             Ok(Some(Response::Done(_))) => Ok(()),
             Ok(Some(Response::NotLeader(_))) => {

@@ -60,7 +60,7 @@ impl Handle {
                 let mut led = role.clone();
                 let gone = led.wait_for(|role| role.leader_id != leader);
                 tokio::select! {
-                    answer = self.ask_member(&running, leader, id, question, deadline) => answer,
+                    answer = self.ask_member(leader, id, question, deadline) => answer,
                     _ = gone => Err(ForwardError::Unknown(format!("member {leader} lost its lead"))),
                 }
             } else {
@@ -96,7 +96,6 @@ impl Handle {
 
     async fn ask_member(
         &self,
-        running: &Running,
         leader: u64,
         id: i64,
         question: Question,
@@ -106,7 +105,7 @@ impl Handle {
             Question::KeepAlive => Request::KeepAlive(id),
             Question::TimeToLive => Request::TimeToLive(id),
         };
-        let response = self.forward(running, leader, request, deadline).await?;
+        let response = self.forward(leader, request, deadline).await?;
         Ok(Reply::Rejected(match response.result {
             Some(Response::Lease(time)) => return Ok(Reply::Lease(time)),
             Some(Response::NotLeader(_)) => return Ok(Reply::NotLeader),

@@ -9,14 +9,27 @@
 //! that has changed, or when the stored URL is no longer an address of this machine. It then
 //! announces the new URL on every stream that it opens, and has it replicated as soon as there is a
 //! leader.
+//!
+//! A member also stores the URL at which each member was last reached, its own included. So a list
+//! of members with wrong URLs does no harm even if all members restart.
 
-use std::{fs, io::Write as _, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    fs,
+    io::{self, Write as _},
+    path::Path,
+    sync::Arc,
+    time::Duration,
+};
 
-use tokio::time::sleep;
+use tokio::{task::spawn_blocking, time::sleep};
 
 use super::interfaces::main_address;
 use crate::{
-    config::{is_unspecified, normalize_peer_url, split_url, start_command, url_like},
+    config::{
+        is_https, is_unspecified, normalize_peer_url, normalize_url, split_url, start_command,
+        url_like,
+    },
     error::Fatal,
     machine,
     net::listener::{self, Sockets, Unbound},
@@ -29,8 +42,12 @@ const PAUSE: Duration = Duration::from_secs(1);
 
 impl Parts {
     /// Returns the URLs at which this member may be reached, the most likely first: the stored URL,
-    /// and the one in the flags if that may be newer.
+    /// the one at which it was last reached, and the one in the flags if that may be newer.
     pub(in crate::node) fn own_urls(&self, stored: String, members: &Members) -> Vec<String> {
+        let reached = self.own_reached_url().filter(|reached| *reached != stored);
+        // A member that never used TLS does not depend on it. One that did must not start without.
+        let lacks_tls = is_https(&stored) && !self.listens_with_tls();
+        let stays_plain = lacks_tls && reached.as_ref().is_some_and(|url| !is_https(url));
         let is_told = !self.config.lists_nobody();
         let listed = normalize_peer_url(self.config.peer_url()).ok().filter(|listed| {
             let is_others = |m: &Member| m.id != self.config.id && m.peer_url == *listed;
@@ -43,9 +60,46 @@ impl Parts {
                 && !has_stored
                 && !members.members.iter().any(is_others)
         });
-        let Some(listed) = listed else { return vec![stored] };
-        let is_news = is_told && self.remembered_url().is_some_and(|last| last != listed);
-        if is_news { vec![listed, stored] } else { vec![stored, listed] }
+        let is_news =
+            is_told && self.remembered_url().is_some_and(|last| Some(&last) != listed.as_ref());
+        let known = (!stays_plain).then_some(stored).into_iter().chain(reached);
+        let mut urls: Vec<_> = match is_news {
+            true => listed.into_iter().chain(known).collect(),
+            false => known.chain(listed).collect(),
+        };
+        urls.dedup();
+        urls
+    }
+
+    /// Returns the URL at which each member was last reached before this start. These are only
+    /// hints, so a file that is missing or damaged stops nothing.
+    pub(in crate::node) fn stored_reached_urls(&self) -> BTreeMap<u64, String> {
+        decode_urls(&fs::read_to_string(self.data_dir.reached_urls()).unwrap_or_default())
+    }
+
+    /// Returns the URL at which this member was last reached before this start.
+    pub(super) fn own_reached_url(&self) -> Option<String> {
+        self.stored_reached_urls().remove(&self.config.id)
+    }
+
+    /// Stores the URLs at which the members are reached, whenever they differ from `stored`.
+    async fn store_reached_urls(&self, running: &Running, mut stored: BTreeMap<u64, String>) {
+        loop {
+            running.directory.reached_urls_changed().await;
+            let urls = running.directory.reached_urls();
+            if urls == stored {
+                continue;
+            }
+            let path = self.data_dir.reached_urls();
+            let text = encode_urls(&urls);
+            let write = move || replace_file(&path, &path.with_extension("next"), &text);
+            match spawn_blocking(write).await.unwrap_or_else(|gone| Err(io::Error::other(gone))) {
+                Ok(()) => stored = urls,
+                Err(error) => {
+                    slog::warn!(self.logger, "cannot store the members' URLs"; "error" => %error);
+                }
+            }
+        }
     }
 
     /// Returns this member's URL in `--cluster`, unless that option has its default value.
@@ -70,12 +124,7 @@ impl Parts {
             return;
         }
         let (path, next) = (self.data_dir.listed_url(), self.data_dir.listed_url_next());
-        let written = fs::File::create(&next).and_then(|mut file| {
-            file.write_all(listed.as_bytes())?;
-            file.sync_all()?;
-            fs::rename(&next, &path)
-        });
-        if let Err(error) = written {
+        if let Err(error) = replace_file(&path, &next, &listed) {
             slog::warn!(self.logger, "cannot store this member's URL"; "error" => %error);
         }
     }
@@ -90,11 +139,12 @@ impl Parts {
         urls: &[String],
     ) -> Result<Option<(Sockets, String)>, Fatal> {
         let (mut elsewhere, mut nameless) = (None, None);
+        let reached = self.own_reached_url();
         for url in urls {
             let (addresses, own) = (self.config.addresses.clone(), url.clone());
             // On a blocking thread: a DNS lookup may take many seconds, and other tasks must
             // continue.
-            let bound = tokio::task::spawn_blocking(move || listener::bind_peers(&addresses, &own));
+            let bound = spawn_blocking(move || listener::bind_peers(&addresses, &own));
             match bound.await {
                 Ok(Ok(sockets)) => {
                     if let Some(why) = nameless.or(elsewhere) {
@@ -106,6 +156,14 @@ impl Parts {
                     nameless.get_or_insert(what);
                 }
                 Ok(Err(Unbound::Elsewhere(Fatal { what, .. }))) => {
+                    elsewhere.get_or_insert(what);
+                }
+                // A request may have moved this member to a port that it cannot have.
+                Ok(Err(Unbound::Refused(Fatal { what, .. })))
+                    if reached.as_ref().is_some_and(|reached| reached != url)
+                        && self.listed_url().as_ref() != Some(url)
+                        && urls.last() != Some(url) =>
+                {
                     elsewhere.get_or_insert(what);
                 }
                 Ok(Err(Unbound::Refused(fatal))) => return Err(fatal),
@@ -166,9 +224,15 @@ impl Parts {
 
     /// Starts the tasks that keep the members' addresses up to date.
     pub(in crate::node) fn start_addresses(self: &Arc<Self>, running: Arc<Running>) {
+        let stored = self.stored_reached_urls();
+        let removed_ids = &running.directory.applied().removed_ids;
+        for (id, url) in stored.iter().filter(|(id, _)| !removed_ids.contains(id)) {
+            running.directory.set_reached_url(*id, url.clone());
+        }
+        self.set_own_reached_url(&running);
         // All members may have moved at once. A wrong guess is harmless: see `Directory`.
         for entry in self.config.cluster.iter().filter(|entry| entry.id != self.config.id) {
-            running.directory.claim(entry.id, &entry.url);
+            running.directory.suggest(entry.id, &entry.url);
         }
         let parts = Arc::clone(self);
         tokio::spawn(async move {
@@ -176,7 +240,8 @@ impl Parts {
                 tokio::join!(
                     parts.announce_peer_url(&running),
                     parts.tell_newcomers(&running),
-                    parts.follow_scheme(&running)
+                    parts.follow_scheme(&running),
+                    parts.store_reached_urls(&running, stored)
                 );
             };
             parts.cancel.run_until_cancelled(kept).await;
@@ -295,6 +360,50 @@ impl Parts {
             }
             if follow.changed().await.is_err() {
                 return;
+            }
+        }
+    }
+}
+
+/// Replaces a file atomically, by way of the temporary file `next`.
+fn replace_file(path: &Path, next: &Path, text: &str) -> io::Result<()> {
+    let mut file = fs::File::create(next)?;
+    file.write_all(text.as_bytes())?;
+    file.sync_all()?;
+    fs::rename(next, path)?;
+    path.parent().map_or(Ok(()), |dir| fs::File::open(dir)?.sync_all())
+}
+
+/// Returns one line `ID URL` for each member.
+fn encode_urls(urls: &BTreeMap<u64, String>) -> String {
+    urls.iter().fold(String::new(), |text, (id, url)| text + &format!("{id} {url}\n"))
+}
+
+/// Returns the URLs in the result of [`encode_urls`]. Skips lines that are damaged.
+fn decode_urls(text: &str) -> BTreeMap<u64, String> {
+    let decode = |line: &str| {
+        let (id, url) = line.split_once(' ')?;
+        Some((id.parse().ok()?, normalize_url(url).ok()?))
+    };
+    text.lines().filter_map(decode).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn damage_to_a_stored_url_affects_no_other() {
+        let urls = [(1, "http://a:1"), (u64::MAX, "https://[::1]:2"), (7, "unix://b:3")];
+        let urls = BTreeMap::from(urls.map(|(id, url)| (id, url.to_owned())));
+        let text = encode_urls(&urls);
+        assert_eq!(decode_urls(&text), urls);
+        for at in 0..text.find('\n').unwrap() {
+            for byte in 0..0x80 {
+                let mut damaged = text.clone().into_bytes();
+                damaged[at] = byte;
+                let decoded = decode_urls(str::from_utf8(&damaged).unwrap());
+                assert!([7, u64::MAX].iter().all(|id| decoded[id] == urls[id]), "{decoded:?}");
             }
         }
     }

@@ -1,22 +1,27 @@
 //! Change of the members' connections from http to https.
 //!
-//! Members dial the URLs in the replicated list of members. A peer port with a certificate accepts
-//! TLS at once. It also accepts plain connections for as long as this member's own URL in that list
-//! is http, because the others use that. So members change one by one, without a second port.
+//! A peer port with a certificate accepts TLS at once. It also accepts plain connections until this
+//! member's URL in the list of members is https, and a quorum has shown that it can connect with
+//! TLS. So members change one by one, without a second port, and a missing or wrong certificate
+//! cannot cost the quorum. The stored URL at which this member was last reached says whether the
+//! change is complete, so a restart neither completes nor undoes it.
 
 use std::time::Duration;
 
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::{
-    config::is_https,
+    config::{Purpose, Security, is_https},
     error::Fatal,
     machine,
     node::{Parts, handle::Running},
 };
 
-/// Time for the other members to learn that this one's URL has become https.
+/// Time for the members outside the first quorum to change to TLS, too.
 const OVERLAP: Duration = Duration::from_secs(5);
+
+/// Interval at which a member looks whether the others have changed to TLS.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Parts {
     /// Decides whether the peer port accepts plain connections from its start on. The member
@@ -29,7 +34,7 @@ impl Parts {
         if !self.acceptor.has_tls() {
             return Ok(());
         }
-        self.accept_plain(known);
+        self.accept_plain(&self.url_in_use(url, known));
         if !is_https(url) {
             slog::warn!(
                 self.logger,
@@ -40,28 +45,81 @@ impl Parts {
         Ok(())
     }
 
-    /// Accepts plain connections if this member's URL in the list of members is http.
-    fn accept_plain(&self, known: &str) {
-        self.acceptor.set_plain(self.config.tls.peer.allow_plain || !is_https(known));
+    /// Returns whether any listener for peers accepts TLS.
+    pub(super) fn listens_with_tls(&self) -> bool {
+        let listeners = self.config.addresses.listeners_for(Purpose::Peers);
+        let is_secure = listeners.iter().any(|listener| listener.security != Security::Plain);
+        self.acceptor.has_tls() && (listeners.is_empty() || is_secure)
     }
 
-    /// Follows this member's URL in the list of members, and stops accepting plain connections a
-    /// moment after it becomes https.
+    /// Returns the URL that peers may depend on at the start: a plain one if there is any. The
+    /// arguments are those of [`choose_tls`](Self::choose_tls).
+    fn url_in_use(&self, url: &str, known: &str) -> String {
+        let reached = self.own_reached_url();
+        let candidates = [Some(url), reached.as_deref(), Some(known)];
+        candidates.into_iter().flatten().find(|url| !is_https(url)).unwrap_or(url).to_owned()
+    }
+
+    /// Tells the directory at which URL this member is reached at its start.
+    pub(super) fn set_own_reached_url(&self, running: &Running) {
+        let Some(url) = running.directory.own_url() else { return };
+        let known = self.url_in_list(running).unwrap_or_else(|| url.clone());
+        running.directory.set_reached_url(self.config.id, self.url_in_use(&url, &known));
+    }
+
+    /// Returns this member's URL in the list of members. One that has just joined has no list yet.
+    fn url_in_list(&self, running: &Running) -> Option<String> {
+        let members = running.directory.applied();
+        machine::member(&members, self.config.id).map(|member| member.peer_url.clone())
+    }
+
+    /// Accepts plain connections if the URL at which this member is reached is http.
+    fn accept_plain(&self, reached: &str) {
+        self.acceptor.set_plain(self.config.tls.peer.allow_plain || !is_https(reached));
+    }
+
+    /// Follows the scheme of this member's URL in the list of members.
     pub(super) async fn follow_scheme(&self, running: &Running) {
-        let mut follow = running.directory.subscribe();
+        let directory = &running.directory;
+        let mut follow = directory.subscribe();
+        let mut warned_of = None;
         loop {
-            follow.mark_unchanged();
-            let members = running.directory.applied();
-            // A member that has just joined does not know the members yet.
-            if let Some(member) = machine::member(&members, self.config.id) {
-                if is_https(&member.peer_url) && self.acceptor.accepts_plain() {
-                    sleep(OVERLAP).await;
+            let reached = directory.reached_urls().remove(&self.config.id);
+            match self.url_in_list(running).zip(reached) {
+                Some((listed, reached)) if is_https(&listed) != is_https(&reached) => {
+                    if !is_https(&listed) || self.listens_with_tls() {
+                        self.change_scheme(running, listed).await;
+                    } else if warned_of.replace(listed.clone()).as_ref() != Some(&listed) {
+                        slog::warn!(
+                            self.logger,
+                            "this member's URL is {listed}, but it does not listen with TLS, so \
+                            members still connect to {reached}; restart it with a certificate, or \
+                            change the URL back"
+                        );
+                    }
                 }
-                self.accept_plain(&member.peer_url);
+                _ => {}
             }
-            if follow.changed().await.is_err() {
+            let _either = timeout(CHECK_INTERVAL, follow.changed()).await;
+        }
+    }
+
+    /// Accepts plain connections again, or ends them if that is safe by now.
+    async fn change_scheme(&self, running: &Running, listed: String) {
+        let directory = &running.directory;
+        if is_https(&listed) {
+            if !directory.has_quorum_with_tls() {
                 return;
             }
+            sleep(OVERLAP).await;
+            let is_unchanged = self.url_in_list(running).as_ref() == Some(&listed);
+            if !is_unchanged || !directory.has_quorum_with_tls() {
+                return;
+            }
+            // A member that has missed the change learns the new URL from this one's stream.
+            directory.set_own_url(listed.clone());
         }
+        self.accept_plain(&listed);
+        directory.set_reached_url(self.config.id, listed);
     }
 }

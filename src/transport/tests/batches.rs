@@ -24,19 +24,16 @@ fn command(timeout_ms: u64) -> ForwardRequest {
 
 const FOR_EVER: u64 = u64::MAX;
 
-async fn pass_on(
-    client: &PeerClient,
-    url: &str,
-    timeout_ms: u64,
-    time_limit: Duration,
-) -> ForwardResult {
-    client.forward(url, &identity(1), 2, command(timeout_ms), time_limit).await
+async fn pass_on(client: &Arc<Forwarder>, timeout_ms: u64, time_limit: Duration) -> ForwardResult {
+    // The leader is alive, so full queues count as overload.
+    client.note_message();
+    client.forward(command(timeout_ms), time_limit).await
 }
 
-/// Returns a client that knows that member 2 supports batches.
-async fn knowing(url: &str) -> PeerClient {
-    let client = client();
-    assert_eq!(pass_on(&client, url, 1, TIMEOUT).await, Ok(echo(&command(1))));
+/// Returns a forwarder that knows that member 2 supports batches.
+async fn knowing(url: &str) -> Arc<Forwarder> {
+    let client = forwarder(url);
+    assert_eq!(pass_on(&client, 1, TIMEOUT).await, Ok(echo(&command(1))));
     client
 }
 
@@ -48,11 +45,11 @@ async fn each_response_is_delivered_as_soon_as_it_arrives() {
     // Three commands are never answered. They must not delay the others, in the same call or in
     // later ones.
     for number in 0..3_000 {
-        let (client, url) = (client.clone(), two.url.clone());
+        let client = Arc::clone(&client);
         waiting.spawn(async move {
             let (timeout, time_limit) =
                 if number < 3 { (FOR_EVER, 10 * TIMEOUT) } else { (number, TIMEOUT) };
-            (number, pass_on(&client, &url, timeout, time_limit).await)
+            (number, pass_on(&client, timeout, time_limit).await)
         });
     }
     for _ in 3..3_000 {
@@ -70,10 +67,10 @@ async fn few_calls_carry_many_commands_and_a_long_wait_is_refused() {
     let soon = Duration::from_millis(50);
     let start = std::time::Instant::now();
     // Each running call waits for ever for the command that it has taken.
-    while pass_on(&client, &two.url, 1, soon).await != Err(ForwardError::Busy) {
+    while pass_on(&client, 1, soon).await != Err(ForwardError::Busy) {
         assert!(start.elapsed() < TIMEOUT, "more and more calls are made");
-        let (client, url) = (client.clone(), two.url.clone());
-        stuck.spawn(async move { pass_on(&client, &url, FOR_EVER, 10 * TIMEOUT).await });
+        let client = Arc::clone(&client);
+        stuck.spawn(async move { pass_on(&client, FOR_EVER, 10 * TIMEOUT).await });
     }
     assert!(stuck.len() >= 4, "calls are made while they may: {}", stuck.len());
     stuck.shutdown().await;
@@ -82,10 +79,13 @@ async fn few_calls_carry_many_commands_and_a_long_wait_is_refused() {
 #[tokio::test(flavor = "multi_thread")]
 async fn without_a_connection_no_command_was_sent() {
     let (_one, two) = pair();
-    let client = knowing(&two.url).await;
+    let directory = Directory::new(identity(1), members(&[(2, &two.url)], &[]));
+    let client = Forwarder::new(2, client(), directory.clone(), TIMING.election);
+    assert_eq!(pass_on(&client, 1, TIMEOUT).await, Ok(echo(&command(1))));
     let (listener, _, nobody) = free_port();
     drop(listener);
-    let told = pass_on(&client, &nobody, 1, TIMEOUT).await;
+    directory.set_link(2, Some(&nobody));
+    let told = pass_on(&client, 1, TIMEOUT).await;
     assert!(matches!(told, Err(ForwardError::NeverSent(_))), "{told:?}");
 }
 
@@ -109,7 +109,7 @@ async fn leader(answer: fn(ForwardBatch) -> (StatusCode, Bytes)) -> (String, Arc
 }
 
 /// Serves as member 2 and returns the URL.
-fn serve(router: Router) -> String {
+pub(super) fn serve(router: Router) -> String {
     let (listener, _, url) = free_port();
     listener.set_nonblocking(true).expect("a socket option");
     let listener = tokio::net::TcpListener::from_std(listener).expect("a listener");
@@ -133,8 +133,8 @@ async fn commands_that_come_together_share_a_call() {
     let client = knowing(&url).await;
     let mut waiting = JoinSet::new();
     for _ in 0..TOGETHER {
-        let (client, url) = (client.clone(), url.clone());
-        waiting.spawn(async move { pass_on(&client, &url, 1, TIMEOUT).await });
+        let client = Arc::clone(&client);
+        waiting.spawn(async move { pass_on(&client, 1, TIMEOUT).await });
     }
     for told in waiting.join_all().await {
         assert_eq!(told, Ok(echo(&command(1))));
@@ -145,27 +145,27 @@ async fn commands_that_come_together_share_a_call() {
 async fn an_unanswered_command_has_an_unknown_outcome() {
     let (url, _) = leader(|_| (StatusCode::OK, Bytes::new())).await;
     let client = knowing(&url).await;
-    let told = pass_on(&client, &url, 1, TIMEOUT).await;
+    let told = pass_on(&client, 1, TIMEOUT).await;
     assert!(matches!(told, Err(ForwardError::Unknown(_))), "{told:?}");
     let (url, _) = leader(|_| (StatusCode::OK, Bytes::from_static(&[0, 0, 0, 9, 1]))).await;
     let client = knowing(&url).await;
-    let told = pass_on(&client, &url, 1, TIMEOUT).await;
+    let told = pass_on(&client, 1, TIMEOUT).await;
     assert!(matches!(told, Err(ForwardError::Unknown(_))), "{told:?}");
     // Answer to a command that was not in the batch.
     let stray = |_| (StatusCode::OK, batches::encode([(7, echo(&command(1)))]));
     let (url, _) = leader(stray).await;
     let client = knowing(&url).await;
-    let told = pass_on(&client, &url, 1, TIMEOUT).await;
+    let told = pass_on(&client, 1, TIMEOUT).await;
     assert!(matches!(told, Err(ForwardError::Unknown(_))), "{told:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_downgraded_leader_is_called_for_each_command() {
+async fn a_leader_that_restarts_without_batches_gets_the_command_in_its_next_term() {
     let (url, singles) = leader(|_| (StatusCode::NOT_FOUND, Bytes::new())).await;
     let client = knowing(&url).await;
-    let told = pass_on(&client, &url, 1, TIMEOUT).await;
+    let told = pass_on(&client, 1, TIMEOUT).await;
     assert!(matches!(told, Err(ForwardError::NeverSent(_))), "{told:?}");
-    assert_eq!(pass_on(&client, &url, 1, TIMEOUT).await, Ok(echo(&command(1))));
+    assert_eq!(pass_on(&forwarder(&url), 1, TIMEOUT).await, Ok(echo(&command(1))));
     assert_eq!(singles.load(Ordering::Relaxed), 2);
 }
 
@@ -180,8 +180,8 @@ async fn answers_may_come_in_any_order() {
     let client = knowing(&url).await;
     let mut waiting = JoinSet::new();
     for number in 2..1_000 {
-        let (client, url) = (client.clone(), url.clone());
-        waiting.spawn(async move { (number, pass_on(&client, &url, number, TIMEOUT).await) });
+        let client = Arc::clone(&client);
+        waiting.spawn(async move { (number, pass_on(&client, number, TIMEOUT).await) });
     }
     while let Some(told) = waiting.join_next().await {
         let (number, told) = told.expect("no panic");
@@ -211,15 +211,15 @@ async fn an_abandoned_response_still_shows_that_the_leader_supports_batches() {
     };
     let url =
         serve(Router::new().route("/raft/forward", post(single)).route(batches::PATH, post(batch)));
-    let client = client();
+    let client = forwarder(&url);
     let abandoned = {
-        let (client, url) = (client.clone(), url.clone());
-        tokio::spawn(async move { pass_on(&client, &url, 1, TIMEOUT).await })
+        let client = Arc::clone(&client);
+        tokio::spawn(async move { pass_on(&client, 1, TIMEOUT).await })
     };
     arrived.notified().await;
     abandoned.abort();
     go_on.notify_one();
     let soon = Duration::from_millis(20);
-    let batched = async { while pass_on(&client, &url, 2, soon).await.is_err() {} };
+    let batched = async { while pass_on(&client, 2, soon).await.is_err() {} };
     time::timeout(TIMEOUT, batched).await.expect("the abandoned call goes on and is learned from");
 }

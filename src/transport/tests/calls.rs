@@ -16,28 +16,36 @@ const SOON: Duration = Duration::from_millis(50);
 #[tokio::test(flavor = "multi_thread")]
 async fn forwarded_requests_are_limited_and_leases_have_a_limit_of_their_own() {
     let (_one, two) = pair();
-    let (client, own) = (client(), identity(1));
+    let forwarder = forwarder(&two.url);
     // The test's service never answers this request.
     let stuck = ForwardRequest { timeout_ms: u64::MAX, ..ForwardRequest::default() };
     let mut waiting = tokio::task::JoinSet::new();
     for _ in 0..96 {
-        let (client, own, url, stuck) = (client.clone(), own, two.url.clone(), stuck.clone());
-        waiting.spawn(async move { client.forward(&url, &own, 2, stuck, TIMEOUT).await });
+        let (forwarder, stuck) = (Arc::clone(&forwarder), stuck.clone());
+        waiting.spawn(async move { forwarder.forward(stuck, TIMEOUT).await });
     }
-    let busy = async || client.forward(&two.url, &own, 2, ForwardRequest::default(), SOON).await;
+    let busy = async || {
+        forwarder.note_message();
+        forwarder.forward(ForwardRequest::default(), SOON).await
+    };
     let start = std::time::Instant::now();
     while busy().await != Err(ForwardError::Busy) {
         assert!(start.elapsed() < TIMEOUT, "the 97th was never refused");
     }
     let renewal = forward_request::Request::KeepAlive(Default::default());
     let renewal = ForwardRequest { request: Some(renewal), timeout_ms: 1_000 };
-    let answer = client.forward(&two.url, &own, 2, renewal, TIMEOUT).await;
+    let answer = forwarder.forward(renewal, TIMEOUT).await;
     assert!(answer.is_ok(), "{answer:?}");
+
+    // A request that waits for a slot stops waiting when the leader is deposed.
+    let queued = forwarder.forward(ForwardRequest::default(), TIMEOUT);
+    let (answer, ()) = tokio::join!(queued, async { forwarder.depose() });
+    assert!(matches!(answer, Err(ForwardError::NeverSent(_))), "{answer:?}");
     waiting.shutdown().await;
 }
 
 async fn forward_to(url: &str, request: ForwardRequest) -> Result<ForwardResponse, ForwardError> {
-    client().forward(url, &identity(1), 2, request, TIMING.election).await
+    forwarder(url).forward(request, TIMING.election).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -131,14 +139,13 @@ async fn an_interrupted_request_is_not_retried() {
     let (listener, _, url) = free_port();
     let (requests, mut counted) = mpsc::unbounded_channel();
     let server = tokio::spawn(hangs_up(listener, requests));
-    let client = client();
-    let (request, own) = (ForwardRequest::default(), identity(1));
+    let forwarder = forwarder(&url);
     // A client that retries would do so on a connection from its pool. So this repeats until the
     // client reuses a connection. Before that, it opens new ones.
     let mut sent = 0;
     let broken_off = loop {
         sent += 1;
-        match client.forward(&url, &own, 2, request.clone(), TIMEOUT).await {
+        match forwarder.forward(ForwardRequest::default(), TIMEOUT).await {
             Ok(_) => assert!(sent < 1_000, "no connection is used again"),
             Err(error) => break error,
         }

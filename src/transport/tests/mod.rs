@@ -2,6 +2,7 @@
 
 mod batches;
 mod calls;
+mod deposing;
 mod listening;
 mod refusals;
 mod sharing;
@@ -25,8 +26,8 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    Directory, Dismissal, Inbox, Joined, Mailbox, Outboxes, PeerClient, PeerService, ServerOptions,
-    Timing, inbox, server,
+    Directory, Dismissal, Forwarder, Inbox, Joined, Mailbox, Outboxes, PeerClient, PeerService,
+    ServerOptions, Timing, inbox, server,
 };
 use crate::{
     net::listener::{self, Sockets, Timeouts},
@@ -55,6 +56,12 @@ fn logger() -> Logger {
 
 fn client() -> PeerClient {
     PeerClient::new(TIMEOUT).expect("a client")
+}
+
+/// Returns the forwarder of member 1 to the leader 2 at `url`.
+fn forwarder(url: &str) -> Arc<Forwarder> {
+    let directory = Directory::new(identity(1), members(&[(2, url)], &[]));
+    Forwarder::new(2, client(), directory, TIMING.election)
 }
 
 const fn incarnation(id: u64) -> u64 {

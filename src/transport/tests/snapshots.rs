@@ -265,3 +265,25 @@ async fn an_interrupted_transfer_leaves_no_files_and_allows_the_next() {
     }
     assert!(two.snapshots.recv().await.is_some());
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_transfer_of_a_silent_leader_ends_with_its_term() {
+    use futures_util::{StreamExt as _, stream};
+
+    let (one, two) = pair();
+    let mut part = transfer(1, &snapshot_message(1, 2), &[("A", b"some content")]);
+    part.pop();
+    let body = stream::iter([Ok::<_, std::io::Error>(part)]).chain(stream::pending());
+    let request = two.post("/raft/snapshot", 1).body(reqwest::Body::wrap_stream(body));
+    let silent = tokio::spawn(request.send());
+    let begun = async {
+        while is_empty(two.snapshot_dir.path()) {
+            tokio::time::sleep(TIMING.heartbeat).await;
+        }
+    };
+    timeout(TIMEOUT, begun).await.expect("the transfer begins");
+    let next_term = DurableState { term: 4, ..DurableState::default() };
+    two.directory.set_durable_states(next_term, Arc::default());
+    let _refused = timeout(TIMEOUT, silent).await.expect("the transfer ends");
+    send(&one, &two, image().path()).await.expect("the next one is taken");
+}

@@ -330,3 +330,19 @@ async fn a_peer_checks_a_grown_lineage_before_the_next_message_and_loses_none() 
         assert!(two.service.lineages.lock().contains(&round.to_string()), "round {round}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stream_moves_to_the_listed_url_once_the_member_answers_there() {
+    let (one, two) = pair();
+    let _outboxes = one.outboxes();
+    let (listener, _, new_url) = free_port();
+    let moved = members(&[(1, &one.url), (2, &new_url)], &[]);
+    one.directory.set(Arc::clone(&moved));
+    assert_eq!(one.directory.peer_url(2), Some(two.url.clone()));
+    let _second_listener = Node::start(2, listener, &moved);
+    let start = Instant::now();
+    while one.directory.peer_url(2).as_ref() != Some(&new_url) {
+        assert!(start.elapsed() < TIMEOUT, "never moved");
+        time::sleep(TIMING.heartbeat).await;
+    }
+}

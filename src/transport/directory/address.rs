@@ -1,0 +1,106 @@
+//! Decides at which URLs a member is looked for.
+//!
+//! The *listed* URLs, those in the replicated list of members, say where a member should be. They
+//! may be ahead of the member, which moves only at its next start, or they may be wrong. So the URL
+//! at which a member was last *reached* stays in use until it has answered at another one. No
+//! change of the list can then break a connection that works. Trying a wrong URL is harmless,
+//! because a member refuses requests that are meant for another.
+//!
+//! Plain text is the exception. Otherwise anybody who blocks a TLS port would get all messages in
+//! clear. A member that is listed with https is called without TLS only while both hold:
+//!
+//! - It was not reached with TLS yet.
+//! - This member accepts plain connections itself, so that there is nothing to protect yet. Or the
+//!   other member has said that it still listens without TLS, which it can only have done with TLS.
+
+use crate::{config::is_https, proto::Member};
+
+/// Maximum number of suggested URLs of one member.
+const MAX_SUGGESTED: usize = 8;
+
+/// Knowledge of a member's address beside its listed URLs.
+#[derive(Debug, Default)]
+pub(super) struct Address {
+    /// URL at which the member last accepted a stream. Until it has, its first listed URL.
+    pub reached: Option<String>,
+    /// URL that the member last announced for itself.
+    pub claimed: Option<String>,
+    /// URLs from this member's flags, until the member is reached.
+    pub suggested: Vec<String>,
+    /// Whether the member's last stream to this one used TLS.
+    pub calls_with_tls: bool,
+}
+
+impl Address {
+    pub fn suggest(&mut self, url: &str) {
+        if self.suggested.len() < MAX_SUGGESTED {
+            self.suggested.push(url.to_owned());
+        }
+    }
+
+    /// Returns the URLs to try, the most likely first. `reported` is the member's entry in the list
+    /// of a peer. `accepts_plain` says whether this member is itself reached without TLS.
+    pub fn urls(
+        &self,
+        listed: &Member,
+        reported: Option<&Member>,
+        accepts_plain: bool,
+    ) -> Vec<String> {
+        let is_plain = |url: &Option<String>| url.as_ref().is_some_and(|url| !is_https(url));
+        let allows_plain = !is_https(&listed.peer_url)
+            || (is_plain(&self.reached) && (accepts_plain || is_plain(&self.claimed)));
+        let candidates = (self.reached.iter().cloned())
+            .chain(listed.peer_urls())
+            .chain(self.claimed.clone())
+            .chain(reported.into_iter().flat_map(Member::peer_urls))
+            .chain(self.suggested.iter().cloned());
+        let mut urls = Vec::new();
+        for url in candidates {
+            if (allows_plain || is_https(&url)) && !urls.contains(&url) {
+                urls.push(url);
+            }
+        }
+        urls
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PLAIN: &str = "http://h:2";
+    const SECURE: &str = "https://h:2";
+
+    /// Returns the URLs of a member that is listed with https.
+    fn urls(reached: &str, claimed: &str, accepts_plain: bool) -> Vec<String> {
+        let listed = Member { peer_url: SECURE.to_owned(), ..Member::default() };
+        let reported = Member { peer_url: PLAIN.to_owned(), ..Member::default() };
+        let address = Address {
+            reached: Some(reached.to_owned()),
+            claimed: Some(claimed.to_owned()),
+            suggested: vec![PLAIN.to_owned()],
+            calls_with_tls: false,
+        };
+        address.urls(&listed, Some(&reported), accepts_plain)
+    }
+
+    #[test]
+    fn a_member_that_was_reached_with_tls_is_never_called_without_it() {
+        for claimed in [PLAIN, SECURE] {
+            for accepts_plain in [false, true] {
+                assert_eq!(urls(SECURE, claimed, accepts_plain), [SECURE]);
+            }
+        }
+    }
+
+    #[test]
+    fn a_member_is_called_without_tls_until_it_has_changed_to_it() {
+        assert_eq!(urls(PLAIN, SECURE, true), [PLAIN, SECURE]);
+        assert_eq!(urls(PLAIN, PLAIN, false), [PLAIN, SECURE]);
+    }
+
+    #[test]
+    fn a_member_with_tls_needs_the_word_of_another_to_call_it_without() {
+        assert_eq!(urls(PLAIN, SECURE, false), [SECURE]);
+    }
+}
