@@ -2,9 +2,11 @@
 //!
 //! Each round injects a network fault, then a process fault, then ends both, starts all members,
 //! and waits until each of them acknowledges writes again. No kind of fault repeats before every
-//! other kind has occurred.
+//! other kind has occurred. While a fault lasts, the members that it has spared must go on, if they
+//! are a quorum.
 
 mod round;
+mod survivors;
 
 use std::{
     net::SocketAddr,
@@ -35,6 +37,7 @@ const PER_MINUTE: &[(&str, u64)] = &[
     ("partitions", 1),
     ("lossy networks", 0),
     ("slow networks", 0),
+    (survivors::CHECKED, 2),
     ("snapshots installed", 0),
     (load::ANSWERED, ANSWERS_PER_MINUTE),
     ("surely not applied", 0),
@@ -99,7 +102,8 @@ pub fn run(binary: &Path, options: &Options) -> Result<Figures> {
     let mut group = Group::new(binary, places)?;
     // Makes lagging followers receive snapshots.
     group.set("--snapshot-count", "100");
-    group.set("--request-timeout", "2s");
+    // Long enough for a wait for a silent leader to outlast the election by far.
+    group.set("--request-timeout", "3s");
     let target = |id| Target { id, address: SocketAddr::new(address(id).into(), CLIENT_PORT) };
     let run = Run {
         options,
@@ -143,9 +147,10 @@ impl Run<'_> {
             clients: self.options.clients,
             seed: self.seed,
         };
-        let mut load = Load::start(&self.targets, options, self.figures)?;
+        survivors::grant_lease(&self.targets[0]).await?;
+        let load = Load::start(&self.targets, options, self.figures)?;
         let lasts = Duration::from_secs(60 * self.options.minutes);
-        self.rounds(&mut load, lasts).await?;
+        self.rounds(&load, lasts).await?;
         self.finish(load).await
     }
 
@@ -166,15 +171,17 @@ impl Run<'_> {
         Ok(())
     }
 
-    async fn rounds(&mut self, load: &mut Load, lasts: Duration) -> Result<()> {
+    async fn rounds(&mut self, load: &Load, lasts: Duration) -> Result<()> {
         let start = Instant::now();
         let mut decks = round::Decks::default();
         // On a busy machine the rounds may take longer, up to twice the time.
         let figures = Arc::clone(self.figures);
         let enough =
             || ["kills", "pauses", "partitions"].iter().all(|name| figures.is_reached(name));
+        // A short run may never draw this round.
+        let mut first = Some(round::Round::SILENT_LEADER);
         while start.elapsed() < lasts || (!enough() && start.elapsed() < 2 * lasts) {
-            let round = decks.draw(&mut self.dice);
+            let round = first.take().unwrap_or_else(|| decks.draw(&mut self.dice));
             if self.options.verbose {
                 println!("chaos: after {:.1} s: {round:?}", start.elapsed().as_secs_f64());
             }

@@ -162,7 +162,7 @@ impl<'a> Round<'a> {
             clients: self.options.clients,
             seed: self.seed,
         };
-        let mut load = Load::start(&self.targets, options, self.figures)?;
+        let load = Load::start(&self.targets, options, self.figures)?;
         let mut order = self.group.ids();
         Dice::new(self.seed, u64::MAX).shuffle(&mut order);
         let [first, second, third] = order[..] else {
@@ -172,17 +172,17 @@ impl<'a> Round<'a> {
         // One new member among old ones: first it follows, then it leads.
         self.upgrade(first).await?;
         self.lead(third, "mixed clusters led by the previous version").await?;
-        self.write_by_all(&mut load).await?;
+        self.write_by_all(&load).await?;
         self.join(MEMBERS + 1, self.new, "snapshots to the new version").await?;
         self.lead(first, "mixed clusters led by the new version").await?;
-        self.write_by_all(&mut load).await?;
+        self.write_by_all(&load).await?;
 
         // A majority of new members, and a downgrade.
         self.upgrade(second).await?;
-        self.write_by_all(&mut load).await?;
+        self.write_by_all(&load).await?;
         self.join(MEMBERS + 2, self.previous, "snapshots to the previous version").await?;
         self.step_back(first).await?;
-        self.write_by_all(&mut load).await?;
+        self.write_by_all(&load).await?;
         load.until_answered(ANSWERS_PER_ROUND * self.number).await?;
 
         self.upgrade(first).await?;
@@ -231,14 +231,16 @@ impl<'a> Round<'a> {
     }
 
     /// Writes through every member, which forwards the write or proposes it itself.
-    async fn write_by_all(&self, load: &mut Load) -> Result<()> {
+    async fn write_by_all(&self, load: &Load) -> Result<()> {
         for target in &self.targets {
             let mut failed = None;
-            eventually("a write is acknowledged", async || match load.probe(target).await {
-                Ok(acknowledged) => acknowledged.then_some(()),
-                Err(failure) => {
-                    failed = Some(failure);
-                    Some(())
+            eventually("a write is acknowledged", async || {
+                match load.prober().write(target).await {
+                    Ok(acknowledged) => acknowledged.then_some(()),
+                    Err(failure) => {
+                        failed = Some(failure);
+                        Some(())
+                    }
                 }
             })
             .await

@@ -3,12 +3,16 @@
 use std::{
     collections::BTreeSet,
     net::SocketAddr,
+    sync::Arc,
     time::{Duration, Instant},
 };
 
 use tokio::time::sleep;
 
-use super::Run;
+use super::{
+    Run,
+    survivors::{self, Survivors},
+};
 use crate::{
     Result,
     faults::{
@@ -16,7 +20,6 @@ use crate::{
         network::{Broken, CLIENTS, PEER_PORT, address, proxy_port},
     },
     load::{Dice, Load},
-    process::eventually,
 };
 
 /// Network fault.
@@ -68,6 +71,12 @@ pub struct Round {
     of_processes: Hit,
 }
 
+impl Round {
+    /// The leader falls silent, as when its machine dies.
+    pub const SILENT_LEADER: Self =
+        Self { of_network: Break::Nothing, of_processes: Hit::PauseLeader };
+}
+
 impl Decks {
     /// Returns the next round.
     pub fn draw(&mut self, dice: &mut Dice) -> Round {
@@ -105,7 +114,7 @@ impl Decks {
 
 /// Maximum time from the end of all faults until every member acknowledges writes. Most of it is
 /// for busy machines.
-const RECOVERY_LIMIT: Duration = Duration::from_secs(30);
+pub(super) const RECOVERY_LIMIT: Duration = Duration::from_secs(30);
 
 /// Maximum time for a member to stop, which is documented.
 const STOP_LIMIT: Duration = Duration::from_secs(5);
@@ -119,12 +128,19 @@ const LONGEST_PAUSE_OF_A_MINUTE_MS: u64 = 10_000;
 
 impl Run<'_> {
     /// Injects the faults, ends them, and waits until all members acknowledge writes.
-    pub(super) async fn round(&mut self, round: Round, load: &mut Load) -> Result<()> {
-        let broken = self.broken(round.of_network).await;
+    pub(super) async fn round(&mut self, round: Round, load: &Load) -> Result<()> {
+        let (broken, spared) = self.broken(round.of_network).await;
         let proxies = self.start_proxies(&broken).await?;
         self.network.set(&broken)?;
-        self.wait(500, 2_000).await;
-        self.hit(round.of_processes).await?;
+        let mut survivors = Survivors {
+            fault: format!("{round:?}"),
+            members: self.targets.iter().filter(|it| spared.contains(&it.id)).copied().collect(),
+            cluster_size: self.targets.len(),
+            prober: load.prober().clone(),
+            figures: Arc::clone(self.figures),
+        };
+        self.endure(&survivors, 500, 2_000).await?;
+        self.hit(round.of_processes, &mut survivors).await?;
         self.network.set(&Broken::default())?;
         drop(proxies);
         self.check_running()?;
@@ -134,6 +150,11 @@ impl Run<'_> {
 
     async fn wait(&mut self, least_ms: u64, most_ms: u64) {
         sleep(Duration::from_millis(self.dice.between(least_ms, most_ms))).await;
+    }
+
+    /// Lets a fault last for a random time, and at least until its survivors are checked.
+    async fn endure(&mut self, survivors: &Survivors, least_ms: u64, most_ms: u64) -> Result<()> {
+        tokio::join!(survivors.check(), self.wait(least_ms, most_ms)).0
     }
 
     fn any_member(&mut self) -> u64 {
@@ -148,8 +169,10 @@ impl Run<'_> {
         self.group.current_leader().await.unwrap_or(any)
     }
 
-    async fn broken(&mut self, what: Break) -> Broken {
+    /// Returns the fault, and the members between which it leaves all links intact.
+    async fn broken(&mut self, what: Break) -> (Broken, Vec<u64>) {
         let mut broken = Broken::default();
+        let mut spared = Vec::new();
         let members: Vec<u64> = (1..=self.options.members).collect();
         let links: Vec<(u64, u64)> = members
             .iter()
@@ -157,7 +180,7 @@ impl Run<'_> {
             .filter(|(from, to)| from != to)
             .collect();
         let counter = match what {
-            Break::Nothing => return broken,
+            Break::Nothing => return (broken, members),
             Break::Isolate | Break::IsolateLeader | Break::Vanish => {
                 let alone = match what {
                     Break::IsolateLeader => self.leader().await,
@@ -166,6 +189,7 @@ impl Run<'_> {
                 links.iter().filter(|(from, _)| *from == alone).for_each(|(_, to)| {
                     broken.part(alone, *to);
                 });
+                spared.extend(members.iter().filter(|id| **id != alone));
                 if what == Break::Vanish {
                     broken.part(alone, CLIENTS);
                 }
@@ -176,6 +200,7 @@ impl Run<'_> {
                 let hears = self.dice.percent(50);
                 let cut = |(from, to): &&(u64, u64)| if hears { *from == one } else { *to == one };
                 broken.cut = links.iter().filter(cut).copied().collect();
+                spared.extend(members.iter().filter(|id| **id != one));
                 "partitions"
             }
             Break::Ring => {
@@ -199,7 +224,7 @@ impl Run<'_> {
             }
         };
         self.figures.count(counter, 1);
-        broken
+        (broken, spared)
     }
 
     /// Starts a proxy for each slow link, each with its own delay.
@@ -214,14 +239,15 @@ impl Run<'_> {
         Ok(proxies)
     }
 
-    async fn hit(&mut self, hit: Hit) -> Result<()> {
+    async fn hit(&mut self, hit: Hit, survivors: &mut Survivors) -> Result<()> {
         let victims = match hit {
             Hit::Kill | Hit::Pause | Hit::Stop => vec![self.any_member()],
             Hit::KillLeader | Hit::PauseLeader => vec![self.leader().await],
             Hit::KillAll => self.group.ids(),
         };
+        survivors.members.retain(|member| !victims.contains(&member.id));
         if matches!(hit, Hit::Pause | Hit::PauseLeader) {
-            return self.pause(&victims).await;
+            return self.pause(&victims, survivors).await;
         }
         self.check_running()?;
         for id in &victims {
@@ -232,7 +258,7 @@ impl Run<'_> {
                 self.figures.count("kills", 1);
             }
         }
-        self.wait(0, 3_000).await;
+        self.endure(survivors, 0, 3_000).await?;
         // Sometimes the member restarts while the network fault still lasts.
         if self.dice.percent(50) {
             self.group.spawn_all()?;
@@ -241,7 +267,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    async fn pause(&mut self, victims: &[u64]) -> Result<()> {
+    async fn pause(&mut self, victims: &[u64], survivors: &Survivors) -> Result<()> {
         for id in victims {
             self.group.member_mut(*id)?.pause()?;
             self.figures.count("pauses", 1);
@@ -249,7 +275,7 @@ impl Run<'_> {
         // Short pauses are more frequent than long ones, and none takes up a whole short run.
         let longest = MAX_PAUSE_MS.min(self.options.minutes * LONGEST_PAUSE_OF_A_MINUTE_MS);
         let longest = self.dice.between(MIN_PAUSE_MS, longest);
-        self.wait(MIN_PAUSE_MS, longest).await;
+        self.endure(survivors, MIN_PAUSE_MS, longest).await?;
         for id in victims {
             self.group.member_mut(*id)?.resume()?;
         }
@@ -279,29 +305,16 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Waits until every member acknowledges a write.
-    async fn recover(&mut self, round: Round, load: &mut Load) -> Result<()> {
+    /// Waits until every member acknowledges a write and a keep-alive.
+    async fn recover(&mut self, round: Round, load: &Load) -> Result<()> {
         let start = Instant::now();
         for target in self.targets.clone() {
-            let mut failed = None;
-            let written =
-                eventually("a write is acknowledged", async || match load.probe(&target).await {
-                    Ok(true) => Some(()),
-                    Ok(false) => None,
-                    Err(failure) => {
-                        failed = Some(failure);
-                        Some(())
-                    }
-                })
-                .await;
-            if let Some(failure) = failed {
-                return Err(failure);
-            }
-            if written.is_err() || start.elapsed() > RECOVERY_LIMIT {
+            let served = survivors::serves_within(load.prober(), &target, RECOVERY_LIMIT).await?;
+            if !served || start.elapsed() > RECOVERY_LIMIT {
                 let (id, took) = (target.id, start.elapsed());
                 let log = self.group.member(id)?.log_tail();
                 self.figures.violation(format!(
-                    "{took:?} after {round:?} had ended, member {id} acknowledges no write:\n{log}"
+                    "{took:?} after {round:?} had ended, member {id} takes no write or no keep-alive:\n{log}"
                 ));
                 break;
             }

@@ -11,7 +11,10 @@ mod target;
 mod value;
 mod watcher;
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
 
 use tokio::{
     task::JoinSet,
@@ -109,12 +112,42 @@ enum Brought {
     Leases(Vec<LeaseLife>),
 }
 
+/// Client that writes through a chosen member. Clones share their records.
+#[derive(Clone)]
+pub struct Prober {
+    shared: Shared,
+    records: Arc<Mutex<Vec<Record>>>,
+}
+
+impl Prober {
+    /// Writes a key through one member, and records the request like all others. Returns whether it
+    /// was acknowledged.
+    ///
+    /// # Errors
+    /// When no client can be created.
+    pub async fn write(&self, target: &Target) -> Result<bool> {
+        // A new connection: older ones may not have noticed yet that the network works again.
+        let endpoint = target.endpoint()?;
+        let key = format!("{}probe", http::prefix(&self.shared));
+        let value = self.shared.values.next();
+        let ask = Ask::HttpPut { key, value, condition: Condition::Always };
+        let record = http::send(target.id, &endpoint, ask, &self.shared).await;
+        let acknowledged = record.answer().is_some();
+        self.records().push(record);
+        Ok(acknowledged)
+    }
+
+    fn records(&self) -> MutexGuard<'_, Vec<Record>> {
+        self.records.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
 /// Running clients. Dropping it ends them.
 pub struct Load {
     shared: Shared,
     clients: JoinSet<Brought>,
     watchers: JoinSet<Watched>,
-    probes: Vec<Record>,
+    prober: Prober,
     /// Revision after which watchers may end; set after the last request.
     enough: watcher::Until,
 }
@@ -158,24 +191,13 @@ impl Load {
             let enough = enough.clone();
             watchers.spawn(watcher.run(enough));
         }
-        Ok(Self { shared, clients, watchers, probes: Vec::new(), enough })
+        let prober = Prober { shared: shared.clone(), records: Arc::default() };
+        Ok(Self { shared, clients, watchers, prober, enough })
     }
 
-    /// Writes a key through one member, and records the request like all others. Returns whether it
-    /// was acknowledged.
-    ///
-    /// # Errors
-    /// When no client can be created.
-    pub async fn probe(&mut self, target: &Target) -> Result<bool> {
-        // A new connection: older ones may not have noticed yet that the network works again.
-        let endpoint = target.endpoint()?;
-        let (key, value) =
-            (format!("{}probe", http::prefix(&self.shared)), self.shared.values.next());
-        let ask = Ask::HttpPut { key, value, condition: Condition::Always };
-        let record = http::send(target.id, &endpoint, ask, &self.shared).await;
-        let acknowledged = record.answer().is_some();
-        self.probes.push(record);
-        Ok(acknowledged)
+    /// Returns the client for writes through a chosen member.
+    pub fn prober(&self) -> &Prober {
+        &self.prober
     }
 
     /// Waits until the clients of this job, over all its loads, have received this number of
@@ -196,7 +218,8 @@ impl Load {
     /// When a client panicked.
     pub async fn stop_requests(&mut self) -> Result<Seen> {
         self.shared.stop.cancel();
-        let mut seen = Seen { records: std::mem::take(&mut self.probes), ..Seen::default() };
+        let records = std::mem::take(&mut *self.prober.records());
+        let mut seen = Seen { records, ..Seen::default() };
         while let Some(brought) = self.clients.join_next().await {
             match brought.during("a client of the load")? {
                 Brought::Records(records) => seen.records.extend(records),
