@@ -19,13 +19,15 @@ pub const RAFT: &str = "raft";
 pub const SNAP: &str = "snap";
 
 /// Small files of the versions that shared their directory with other people's files.
-const FILES: [&str; 11] = [
+const FILES: [&str; 13] = [
     "forcing",
     "founded-twice",
     "lineage",
     "listed-url",
     "listed-url.next",
     "member-id",
+    "reached-urls",
+    "reached-urls.next",
     "removed",
     "watermark",
     "watermark-log",
