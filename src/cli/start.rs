@@ -1,6 +1,6 @@
 //! Runs the node or the command that the settings ask for.
 
-use std::{sync::mpsc, thread, time::Duration};
+use std::{path::Path, sync::mpsc, thread, time::Duration};
 
 use slog::{Logger, info, warn};
 
@@ -11,6 +11,7 @@ use crate::{
     logging,
     node::{MemberDir, check_not_restoring, stored_member_id},
     run,
+    snapshot::EtcdDir,
     storage::{own_files::RAFT, private},
 };
 
@@ -55,6 +56,10 @@ pub(super) fn find_member(config: &mut Config) -> Result<(), Fatal> {
         return nested.settle().map(drop);
     }
     if !dir.has_etcd_member() {
+        // A member that joins founds nothing, so nobody can take it for that etcd's successor.
+        if !config.join && dir.has_etcd_data() && !dir.has_own_data() {
+            refuse_etcd_dir(&config.data_dir)?;
+        }
         return [numbered, dir.data()].iter().try_for_each(|target| check_not_restoring(target));
     }
     dir.settle()?;
@@ -75,6 +80,21 @@ pub(super) fn find_member(config: &mut Config) -> Result<(), Fatal> {
         }
     }
     Ok(())
+}
+
+/// Refuses to found an empty cluster beside the data of a stopped or restored etcd.
+fn refuse_etcd_dir(dir: &Path) -> Result<(), Fatal> {
+    let Ok(files) = EtcdDir::open(dir, None) else { return Ok(()) };
+    let dir = dir.display();
+    let remedy = if files.is_unused() {
+        format!("start it once with `metastore etcd --data-dir {dir}` and etcd's other flags")
+    } else {
+        format!("import them: metastore snapshot import {dir} --data-dir NEW")
+    };
+    Err(Fatal::new(
+        format!("{dir} holds the data of an etcd, which has another format"),
+        format!("{remedy}; for an empty store, name another --data-dir"),
+    ))
 }
 
 /// Runs the node. All log lines are written when this function returns.

@@ -10,6 +10,7 @@ use std::{
     io::{self, ErrorKind},
     os::unix::fs::{MetadataExt as _, PermissionsExt as _},
     path::Path,
+    sync::OnceLock,
 };
 
 use super::own_files;
@@ -17,11 +18,29 @@ use super::own_files;
 /// Permission bits of the group and of all others.
 const OTHERS: u32 = 0o077;
 
+/// Umask of the process before [`create_for_owner_only`].
+static INHERITED_UMASK: OnceLock<libc::mode_t> = OnceLock::new();
+
 /// Sets the umask, so that the process creates files with mode 600 and directories with 700 from
 /// now on. All threads share the umask, so call this before starting the first one.
 pub fn create_for_owner_only() {
+    let _first_counts = INHERITED_UMASK.set(set_umask(OTHERS as libc::mode_t));
+}
+
+/// Runs `create` with the umask that the process was started with, for files that other programs
+/// read. Call this before starting the first thread that creates files.
+pub fn with_inherited_umask<T>(create: impl FnOnce() -> T) -> T {
+    let Some(inherited) = INHERITED_UMASK.get() else { return create() };
+    let own = set_umask(*inherited);
+    let created = create();
+    set_umask(own);
+    created
+}
+
+/// Sets the umask, and returns the previous one.
+fn set_umask(mask: libc::mode_t) -> libc::mode_t {
     // SAFETY: it takes a number, cannot fail, and touches no memory.
-    let _previous = unsafe { libc::umask(OTHERS as libc::mode_t) };
+    unsafe { libc::umask(mask) }
 }
 
 /// Removes the permissions of group and others from a member's directory and its own files, which

@@ -105,6 +105,18 @@ async fn starts_leave_the_files_of_other_people_alone() {
 }
 
 #[tokio::test]
+async fn a_new_log_file_gets_the_usual_permissions_and_the_data_do_not() {
+    let site = Site::new();
+    let mut command = Command::new("sh");
+    command.args(["-c", "umask 022 && exec ./etcd \"$@\"", "sh", "--log-outputs=stderr,new.log"]);
+    command.args(site.flags(0)).current_dir(site.place.path(""));
+    let _member = site.place.start("log-0", command);
+    site.ready(0).await;
+    assert_eq!(mode(&site.place.path("new.log")), 0o644);
+    assert_eq!(mode(&site.place.path("m0.etcd/member/metastore/raft/CURRENT")), 0o600);
+}
+
+#[tokio::test]
 async fn swapping_member_restores_and_deleting_it_wipes() {
     let Some(tool) = installed(&["etcdutl", "etcdctl"]) else { return };
     let site = Site::new();
@@ -116,6 +128,8 @@ async fn swapping_member_restores_and_deleting_it_wipes() {
             let line =
                 format!("snapshot restore {file} {own} {} --data-dir m0.etcd", site.cluster(1));
             site.tool(tool, &line).expect("restore");
+            let own = start_as_metastore(&site, &["--data-dir=m0.etcd"]);
+            site.ends(0, own, 1, "start it once with `metastore etcd").await;
         }
         let running = site.serve(0, &[]).await;
         assert_eq!(site.endpoint(0).get("key").await.as_deref(), file);

@@ -11,6 +11,7 @@ use crate::{
     config::{LogFormat, parse_names},
     error::Fatal,
     logging::{self, LogGuard, Outputs},
+    storage::private::with_inherited_umask,
     version::BUILD,
 };
 
@@ -28,7 +29,9 @@ impl Log {
     /// Starts the log that the flags describe, with a line that lists all settings.
     pub(super) fn start(given: &Given) -> Result<Self, Fatal> {
         let (format, level) = (format(given)?, level(given)?);
-        let outputs = Outputs::open(&parse_names(given.value("log-outputs")))?;
+        let names = parse_names(given.value("log-outputs"));
+        // Programs that collect logs often run as another user.
+        let outputs = with_inherited_umask(|| Outputs::open(&names))?;
         let (logger, guard) = logging::start_to(outputs, format, level);
         info!(logger.new(o!(given.clone())), "starting an etcd server";
             "etcd-version" => ETCD_VERSION, "metastore-version" => BUILD);

@@ -11,7 +11,7 @@ use super::{
     entry, founded, put, request, result,
 };
 use crate::{
-    machine::{Auth, Right, StateMachine, TokenChange, command},
+    machine::{Auth, Right, StateMachine, TokenChange, command, hash_without_passwords},
     proto::{
         Caller, ChangeAuth, Command, GrantLease, GrantToken, Refused, RevokeLease, Unit,
         authpb::{Permission, UserAddOptions, permission::Type},
@@ -364,4 +364,29 @@ fn check_same(mut machine: Machine, before: &Auth) {
     assert_eq!(after.user("cat").unwrap().password_hash(), None);
     assert!(matches!(ask_as(&mut machine, "ann", put(b"a", b"1")), Is::Revision(_)));
     assert_eq!(ask_as(&mut machine, "ann", put(b"b", b"1")), denied(Refused::PermissionDenied));
+}
+
+#[test]
+fn only_the_salts_are_left_out_of_the_hash_without_passwords() {
+    let machine = |hash: &str, more: Option<Op>| {
+        let mut machine = founded();
+        let add = AuthUserAddRequest {
+            name: "ann".to_owned(),
+            hashed_password: STANDARD.encode(hash),
+            ..AuthUserAddRequest::default()
+        };
+        for op in [change(Change::AddUser(add))].into_iter().chain(more) {
+            ask(&mut machine, None, op);
+        }
+        machine
+    };
+    let hash = |machine: &Machine| hash_without_passwords(machine.engine()).unwrap().hash;
+    let one = machine("$2a$one", None);
+    let other = machine("$2a$other", None);
+    assert_eq!(hash(&one), hash(&other));
+    assert_ne!(one.view().hash().unwrap().hash, other.view().hash().unwrap().hash);
+    assert_ne!(hash(&one), hash(&machine("", None)));
+    for more in [change_password("ann"), add_user("bob", true), put(b"key", b"value")] {
+        assert_ne!(hash(&one), hash(&machine("$2a$one", Some(more))));
+    }
 }
