@@ -11,10 +11,10 @@ mod deferred_delete;
 mod directory;
 mod drop_compacted;
 mod image;
+mod log_files;
 mod lookup_pool;
 mod merging;
 mod options;
-mod recycled;
 mod rows;
 mod truncation;
 mod wal_prealloc;
@@ -199,9 +199,7 @@ impl RocksEngine {
         create_directory(dir).map_err(|cause| fatal("create", dir, &cause.to_string()))?;
         refuse_without_manifest(dir)?;
         deferred_delete::go_on(dir);
-        if kind == Kind::Raft {
-            recycled::cut_foreign_records(dir)?;
-        }
+        log_files::prepare(dir)?;
         let floor = Floor::default();
         let families = kind.families().iter().map(|&family| {
             let options = family_options(family, kind, budget, &floor);

@@ -11,7 +11,7 @@ use rocksdb::{
 };
 
 use super::{
-    APART_BYTES, Budget, Kind, fatal,
+    APART_BYTES, Budget, Kind, fatal, log_files,
     options::{database_options, family_options},
     rows::{Pairs, Rows},
 };
@@ -42,6 +42,7 @@ impl Image {
     /// # Errors
     /// When it is damaged or cannot be read.
     pub fn open(dir: &Path) -> Result<Self, Fatal> {
+        log_files::check_manifest(dir)?;
         // Uses its own block cache. The table files of a checkpoint are the same files as the live
         // database's, so the shared cache may hold blocks that the disk has lost.
         let budget = &Budget::new(MEMORY_BYTES);

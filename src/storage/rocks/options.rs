@@ -162,7 +162,7 @@ pub(super) fn database_options(kind: Kind, budget: &Budget) -> Options {
     }
     // Log files are never recycled (`recycle_log_file_num`), although recycling saves ext4 a
     // journal entry with each sync: client data after the log's end could be replayed as records,
-    // see `recycled`.
+    // see `log_files`.
     //
     // Atomic flushes are the only way to keep the families of the state consistent with each other.
     // The raft database needs them to open files of earlier versions after a crash: a recycled log

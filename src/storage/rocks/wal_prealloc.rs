@@ -6,7 +6,7 @@
 //!
 //! The space after the last write then reads as zeros, because it was reserved but never written.
 //! RocksDB treats zeros as the end of the log, and truncates them when it closes the file. Any
-//! other content there could be replayed, see [`recycled`](super::recycled).
+//! other content there could be replayed, see [`log_files`](super::log_files).
 //!
 //! RocksDB deletes a log once all of it is in table files. The next sync of any file would then
 //! wait until the disk has processed tens of millions of freed bytes. So each log gets a second

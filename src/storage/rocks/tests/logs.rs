@@ -4,7 +4,9 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fs::{self, File},
     os::unix::fs::{FileExt as _, MetadataExt as _},
-    path::Path,
+    path::{Path, PathBuf},
+    sync::mpsc,
+    time::Duration,
 };
 
 use tempfile::TempDir;
@@ -166,7 +168,7 @@ fn a_crash_loses_nothing_of_a_recycled_log() {
 fn foreign_record() -> Vec<u8> {
     // Type; sequence number and count of the batch; a put of an empty value.
     let content = [&[1][..], &7_u64.to_le_bytes(), &1_u32.to_le_bytes(), &[1, 1, b'k', 0]].concat();
-    let checksum = recycled::masked(crc32c::crc32c(&content));
+    let checksum = log_files::masked(crc32c::crc32c(&content));
     let length = u16::try_from(content.len() - 1).unwrap();
     [&checksum.to_le_bytes()[..], &length.to_le_bytes(), &content].concat()
 }
@@ -237,7 +239,7 @@ fn only_foreign_records_are_truncated_from_a_log() {
     ] {
         let length = cut.unwrap_or(content.len());
         fs::write(&log, content).unwrap();
-        recycled::cut_foreign_records(dir.path()).unwrap();
+        log_files::prepare(dir.path()).unwrap();
         assert_eq!(fs::metadata(&log).unwrap().len(), length as u64, "{cut:?}");
     }
 }
@@ -274,4 +276,125 @@ fn a_flush_of_the_raft_database_takes_both_families() {
     let tables = engine.0.db.live_files().unwrap();
     let flushed: BTreeSet<_> = tables.into_iter().map(|file| file.column_family_name).collect();
     assert_eq!(flushed.len(), Kind::Raft.families().len(), "{flushed:?}");
+}
+
+/// Bytes of a block of a log file, and of a record's header.
+const BLOCK: usize = 32 << 10;
+const HEADER: usize = 7;
+
+/// Returns the offsets of all records in a log file that is not recycled.
+fn record_offsets(log: &[u8]) -> Vec<usize> {
+    let mut offsets = Vec::new();
+    let mut at = 0;
+    while at + HEADER <= log.len() && log[at + HEADER - 1] != 0 {
+        offsets.push(at);
+        at += HEADER + usize::from(u16::from_le_bytes([log[at + 4], log[at + 5]]));
+        if BLOCK - at % BLOCK < HEADER {
+            at = at.next_multiple_of(BLOCK);
+        }
+    }
+    offsets
+}
+
+/// Creates a raft database whose log has one write for each of these value sizes.
+fn logged(sizes: &[usize]) -> (TempDir, PathBuf) {
+    let dir = TempDir::new().unwrap();
+    let engine = open(dir.path(), Kind::Raft);
+    for (index, size) in (1..).zip(sizes) {
+        write(&engine, true, |batch| {
+            batch.put(Family::Entries, keys::entry(index).to_vec(), vec![b'v'; *size]);
+        });
+    }
+    drop(engine);
+    let (_, log) = directory::logs(dir.path()).max().unwrap();
+    (dir, log)
+}
+
+/// Opens a copy of a raft database in which one file has this content. Returns the sizes of its
+/// values, or `None` if it is refused as damaged.
+fn open_damaged(file: &Path, content: &[u8]) -> Option<Vec<usize>> {
+    // In memory if possible, because each start syncs several files.
+    let copy = TempDir::new_in("/dev/shm").or_else(|_| TempDir::new()).unwrap();
+    for other in fs::read_dir(file.parent().unwrap()).unwrap() {
+        let other = other.unwrap();
+        fs::copy(other.path(), copy.path().join(other.file_name())).unwrap();
+    }
+    fs::write(copy.path().join(file.file_name().unwrap()), content).unwrap();
+    let (sender, opened) = mpsc::channel();
+    let dir = copy.path().to_owned();
+    std::thread::spawn(move || {
+        sender.send(RocksEngine::open(&dir, Kind::Raft, &Budget::new(4 << 20))).unwrap();
+    });
+    match opened.recv_timeout(Duration::from_secs(60)).expect("the start ends") {
+        Ok(engine) => {
+            let values = pairs(&engine, Family::Entries).into_iter().map(|(_, value)| value);
+            let intact = values.inspect(|value| assert!(value.iter().all(|byte| *byte == b'v')));
+            Some(intact.map(|value| value.len()).collect())
+        }
+        Err(fatal) => {
+            assert!(fatal.to_string().contains("damaged"), "{fatal}");
+            None
+        }
+    }
+}
+
+/// A database that opens has lost only its last writes, which the watermark then notices.
+#[test]
+fn every_damaged_byte_of_a_header_ends_the_log_or_the_start() {
+    // Whole records before and after a write of three fragments.
+    let sizes = [10, 20, 2 * BLOCK, 30];
+    let (_dir, log) = logged(&sizes);
+    let whole = fs::read(&log).unwrap();
+    let records = record_offsets(&whole);
+    assert_eq!(records.len(), 6);
+    assert_eq!(open_damaged(&log, &whole).unwrap(), sizes);
+    for (record, writes_before) in records.into_iter().zip([0, 1, 2, 2, 2, 3]) {
+        // The header, and the first byte of the content.
+        let bytes =
+            (record..=record + HEADER).flat_map(|at| [1, 0xFF].map(|it| (at, whole[at] ^ it)));
+        // Every type that RocksDB knows, and those next to them.
+        let types = (0..=12).chain(129..=132).map(|kind| (record + HEADER - 1, kind));
+        for (at, byte) in bytes.chain(types).filter(|(at, byte)| whole[*at] != *byte) {
+            let mut damaged = whole.clone();
+            damaged[at] = byte;
+            if let Some(found) = open_damaged(&log, &damaged) {
+                assert_eq!(found, sizes[..writes_before], "with {byte} at {at}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_damaged_type_behind_other_damage_ends_the_start() {
+    let (_dir, log) = logged(&[10, 20, 2 * BLOCK]);
+    let mut damaged = fs::read(&log).unwrap();
+    let second = record_offsets(&damaged)[1];
+    damaged[second] ^= 1;
+    damaged[BLOCK + HEADER - 1] ^= 4;
+    assert_eq!(open_damaged(&log, &damaged), None);
+}
+
+#[test]
+fn a_damaged_type_in_the_manifest_ends_the_start() {
+    let (dir, _) = logged(&[10]);
+    let name = fs::read_to_string(dir.path().join("CURRENT")).unwrap();
+    let manifest = dir.path().join(name.trim_end());
+    let whole = fs::read(&manifest).unwrap();
+    for record in record_offsets(&whole) {
+        let mut damaged = whole.clone();
+        damaged[record + HEADER - 1] ^= 4;
+        assert_eq!(open_damaged(&manifest, &damaged), None, "at {record}");
+    }
+}
+
+#[test]
+fn a_header_of_zeros_leaves_no_hole_in_the_log() {
+    let (_dir, log) = logged(&[10, 1000, 10]);
+    let third = record_offsets(&fs::read(log).unwrap())[2];
+    // The second write fills its block, so that the third begins the next one.
+    let (_dir, log) = logged(&[10, 1000 + BLOCK - third - 1, 10]);
+    let mut damaged = fs::read(&log).unwrap();
+    let [_, second, BLOCK] = record_offsets(&damaged)[..] else { panic!("another layout") };
+    damaged[second..second + HEADER].fill(0);
+    assert_eq!(open_damaged(&log, &damaged), Some(vec![10]));
 }

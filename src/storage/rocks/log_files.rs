@@ -1,0 +1,209 @@
+//! Checks of RocksDB's log files, for the bytes that its own reader handles wrongly.
+//!
+//! Write-ahead logs (WAL) and the manifest share one format. RocksDB 11.8 stops at most damage in
+//! them, and the watermark then tells whether synced writes are missing. This module finds the three
+//! exceptions before RocksDB opens a database (`Reader::ReadPhysicalRecord` in `db/log_reader.cc`):
+//!
+//! | bytes | RocksDB | here |
+//! |---|---|---|
+//! | a header of a recyclable type in a file that is not recycled | reads it again for ever, before it looks at the checksum | refused as damage |
+//! | a record without a log number in a recycled WAL | replays it | cut off |
+//! | a header of zeros, and a new record at the start of a later block | skips to that record without an error | cut off |
+//!
+//! Earlier versions of metastore recycled WAL files. After the last record, such a file still
+//! contains bytes of its former use. A client's value among them can have the form of a record, and
+//! a crash can leave the log's end right before one. New files are not recycled, because no check
+//! can distinguish their own records from forged ones.
+
+use std::{
+    fs::{self, File},
+    io::{self, Read},
+    path::Path,
+};
+
+use rustix::fs::{FlockOperation, fcntl_lock};
+
+use super::directory::{fatal, logs};
+use crate::error::Fatal;
+
+/// Bytes of a log block. A record always begins at the start of a block (`db/log_format.h`).
+const BLOCK_BYTES: usize = 32 << 10;
+
+/// Bytes before the content of a record: checksum, length and type.
+const HEADER_BYTES: usize = 7;
+
+/// Bytes of the log number, which follows the header in records of a recyclable type.
+const NUMBER_BYTES: usize = 4;
+
+/// Record types that begin a write: a whole one, and its first fragment.
+const BEGINNING_TYPES: [u8; 2] = [1, 2];
+
+/// Makes the log files in a directory safe for RocksDB to read. Leaves the damage that RocksDB
+/// detects as it is.
+///
+/// # Errors
+/// When a file has damage that RocksDB cannot get past, when it cannot be read or truncated, or when
+/// another process has the database open.
+pub(super) fn prepare(dir: &Path) -> Result<(), Fatal> {
+    check_manifest(dir)?;
+    for (number, path) in logs(dir) {
+        if check(&path, number)?.is_none() {
+            continue;
+        }
+        // Takes the same lock as RocksDB (`LockOrUnlock` in `env/fs_posix.cc`), because its owner
+        // still writes to the log. Closing the file releases the lock, so it is taken only if
+        // needed.
+        let lock = File::options().write(true).create(true).truncate(false).open(dir.join("LOCK"));
+        let lock = lock.map_err(|cause| fatal("open", dir, &cause.to_string()))?;
+        fcntl_lock(&lock, FlockOperation::NonBlockingLockExclusive)
+            .map_err(|_| fatal("open", dir, "While lock file"))?;
+        if let Some(end) = check(&path, number)? {
+            let cut = File::options().write(true).open(&path);
+            let cut = cut.and_then(|log| log.set_len(end).and_then(|()| log.sync_all()));
+            cut.map_err(|cause| fatal("cut", &path, &cause.to_string()))?;
+        }
+    }
+    Ok(())
+}
+
+/// Checks that RocksDB gets to the end of the manifest in a directory.
+///
+/// # Errors
+/// When the manifest has damage that RocksDB cannot get past, or cannot be read.
+pub(super) fn check_manifest(dir: &Path) -> Result<(), Fatal> {
+    // A new database has no such file, and RocksDB reports one that names no manifest.
+    let current = fs::read_to_string(dir.join("CURRENT")).unwrap_or_default();
+    let name = current.trim_end();
+    match name.strip_prefix("MANIFEST-").and_then(|number| number.parse().ok()) {
+        Some(number) => check(&dir.join(name), number).map(drop),
+        None => Ok(()),
+    }
+}
+
+/// Returns the offset at which a file has to be cut, if there is one.
+fn check(path: &Path, number: u64) -> Result<Option<u64>, Fatal> {
+    match File::open(path).and_then(|file| scan(file, number)) {
+        Ok(Verdict::Readable) => Ok(None),
+        Ok(Verdict::CutAt(offset)) => Ok(Some(offset)),
+        Ok(Verdict::DamagedAt(offset)) => Err(Fatal::corrupt(format!(
+            "the record at byte {offset} of {} has an invalid type",
+            path.display()
+        ))),
+        // Another process is using the database, and has deleted the file.
+        Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(cause) => Err(fatal("read", path, &cause.to_string())),
+    }
+}
+
+/// Result of a scan of one file.
+enum Verdict {
+    /// RocksDB reads the file correctly, up to its end or its first damage.
+    Readable,
+    /// RocksDB would replay records that do not follow those before this offset.
+    CutAt(u64),
+    /// RocksDB may never get past the record at this offset.
+    DamagedAt(u64),
+}
+
+/// Follows RocksDB's reader through a file.
+fn scan(mut file: impl Read, number: u64) -> io::Result<Verdict> {
+    let mut block = Vec::with_capacity(BLOCK_BYTES);
+    // The first record tells whether the file is recycled.
+    let mut first_type = None;
+    // Offset of the zeros before the present record, if there are any.
+    let mut zeros = None;
+    // RocksDB replays nothing after damage, but it does read on at the next block.
+    let mut is_replayed = true;
+    for begin in (0..).step_by(BLOCK_BYTES) {
+        block.clear();
+        file.by_ref().take(BLOCK_BYTES as u64).read_to_end(&mut block)?;
+        let mut at = 0;
+        while let Some(&kind) = block.get(at + HEADER_BYTES - 1) {
+            let offset = begin + at as u64;
+            first_type = first_type.or(Some(kind).filter(|kind| *kind != 0));
+            let is_recycled = first_type.is_some_and(is_numbered);
+            if is_numbered(kind) && !is_recycled {
+                return Ok(Verdict::DamagedAt(offset));
+            }
+            match record(&block[at..], number) {
+                Found::Record(bytes) => at += bytes,
+                Found::Padding => break,
+                Found::Zeros => {
+                    zeros.get_or_insert(offset);
+                    break;
+                }
+                Found::Invalid if is_recycled => return Ok(Verdict::Readable),
+                Found::Invalid => {
+                    is_replayed = false;
+                    break;
+                }
+            }
+            if is_recycled && !is_numbered(kind) {
+                return Ok(Verdict::CutAt(offset));
+            }
+            match zeros.take() {
+                Some(end) if is_replayed && BEGINNING_TYPES.contains(&kind) => {
+                    return Ok(Verdict::CutAt(end));
+                }
+                // RocksDB reports a fragment that lacks its beginning.
+                Some(_) => is_replayed = false,
+                None => {}
+            }
+        }
+        if block.len() < BLOCK_BYTES {
+            break;
+        }
+    }
+    Ok(Verdict::Readable)
+}
+
+/// How RocksDB interprets the bytes at which it expects the next record.
+enum Found {
+    /// An intact record, with its size in bytes.
+    Record(usize),
+    /// The rest of the block is too short for a header.
+    Padding,
+    /// Space that was reserved and never written, or whose content is lost.
+    Zeros,
+    /// Damage, or a record of another log.
+    Invalid,
+}
+
+/// Returns whether a record type is recyclable: its records carry the number of their log.
+fn is_numbered(kind: u8) -> bool {
+    matches!(kind, 5..=8 | 11 | 131)
+}
+
+/// Parses the record at the start of `rest`, the remainder of a block. Checks its fields in the
+/// same order as `ReadPhysicalRecord`.
+fn record(rest: &[u8], number: u64) -> Found {
+    let Some((&[c0, c1, c2, c3, l0, l1, kind], content)) = rest.split_first_chunk() else {
+        return Found::Padding;
+    };
+    let length = usize::from(u16::from_le_bytes([l0, l1]));
+    let bytes = HEADER_BYTES + if is_numbered(kind) { NUMBER_BYTES } else { 0 } + length;
+    if is_numbered(kind) {
+        let Some((own, _)) = content.split_first_chunk() else { return Found::Padding };
+        // The record stores only the lower half of the log number.
+        if bytes > rest.len() || u32::from_le_bytes(*own) != number as u32 {
+            return Found::Invalid;
+        }
+    }
+    if bytes > rest.len() {
+        return Found::Invalid;
+    }
+    if kind == 0 && length == 0 {
+        return Found::Zeros;
+    }
+    if masked(crc32c::crc32c(&rest[HEADER_BYTES - 1..bytes]))
+        != u32::from_le_bytes([c0, c1, c2, c3])
+    {
+        return Found::Invalid;
+    }
+    Found::Record(bytes)
+}
+
+/// Returns a checksum in the masked form that RocksDB stores (`util/crc32c.h`).
+pub(super) fn masked(checksum: u32) -> u32 {
+    checksum.rotate_right(15).wrapping_add(0xa282_ead8)
+}
