@@ -51,7 +51,7 @@ pub use store::decode::standing;
 pub use store::format::stored_format;
 pub use store::history::ChangesPage;
 pub use store::kv_ref::PairRef;
-pub use view::{Streamed, View};
+pub use view::{RetainedHistory, Streamed, View};
 
 /// Result of applying a batch of log entries.
 #[derive(Debug, Clone)]

@@ -5,7 +5,7 @@ use std::{fs::File, io, ops::ControlFlow, path::Path, sync::Arc};
 use bytes::Bytes;
 
 use super::{
-    BackupError, Check, Exported, RevisionChanges, Right, Ruled, SharedAuth, backup,
+    BackupError, Check, Exported, RevisionChanges, Right, Ruled, SharedAuth, backup, compaction,
     hash::{self, KvHash, StateHash},
     range::{self, EncodedRange},
     stop::{Stopped, ruled},
@@ -42,11 +42,13 @@ pub struct View<E> {
     /// Cached key counts for clients that read in pages. Clones of this view share them.
     counts: Arc<PageCounts>,
     auth: Arc<SharedAuth>,
+    /// Changes that this view reads even if they are compacted.
+    retained: Option<Arc<RetainedHistory>>,
 }
 
 impl<E: Engine> View<E> {
     pub(super) fn new(store: RecordCache<E>, epoch: Arc<SeqLock>, auth: Arc<SharedAuth>) -> Self {
-        Self { store, epoch, counts: Arc::default(), auth }
+        Self { store, epoch, counts: Arc::default(), auth, retained: None }
     }
 
     /// Returns the users and roles, which are newer than the data only for a moment.
@@ -55,6 +57,9 @@ impl<E: Engine> View<E> {
     }
 
     /// Checks that a caller may access all keys that are attached to a lease.
+    ///
+    /// During a deletion in steps, a key that is refused was attached before it or is after it, and
+    /// all keys that remain after it are checked. So the result is that of one of these two states.
     ///
     /// # Errors
     /// As [`View::get`]. Refused as by [`Auth::check`](super::Auth::check).
@@ -80,10 +85,7 @@ impl<E: Engine> View<E> {
         }
         let row = self.engine().get(Family::Current, key)?;
         if row.as_deref().is_some_and(is_pointer) || self.epoch.is_in_steps() {
-            let read = self.read(0, |moment| Ok(moment.newest().get(key)?))?;
-            return read.map_err(|why| {
-                Fatal::corrupt(format!("cannot read at the newest revision: {why:?}"))
-            });
+            return self.read_newest(|moment| moment.newest().get(key));
         }
         row.map(|row| decode::decode(Family::Current, key, row)).transpose()
     }
@@ -224,17 +226,9 @@ impl<E: Engine> View<E> {
     /// # Errors
     /// As [`View::get`]. Refused when `from` is below the last compaction.
     pub fn changes(&self, previous: bool, from: u64, max_bytes: usize) -> Ruled<ChangesPage> {
-        let mut revisions: Vec<RevisionChanges> = Vec::new();
-        let page =
-            self.each_change(
-                &|_| previous,
-                from,
-                max_bytes,
-                &mut |revision, change| match revisions.last_mut() {
-                    Some(last) if last.revision == revision => last.changes.push(change),
-                    _ => revisions.push(RevisionChanges { revision, changes: vec![change] }),
-                },
-            )?;
+        let mut revisions = Vec::new();
+        let mut take = |revision, change| append_change(&mut revisions, revision, change);
+        let page = self.each_change(&|_| previous, from, max_bytes, &mut take)?;
         Ok(page.map(|page| ChangesPage { revisions, ..page }))
     }
 
@@ -253,8 +247,42 @@ impl<E: Engine> View<E> {
         take: &mut dyn FnMut(u64, Change),
     ) -> Ruled<ChangesPage> {
         self.read(from.cast_signed(), |moment| {
-            history::changes(moment, previous, from, max_bytes, take)
+            history::changes(&self.with_retained(moment), previous, from, max_bytes, take)
         })
+    }
+
+    /// Keeps the changes since the last compaction on disk, whatever is compacted later.
+    ///
+    /// # Errors
+    /// As [`View::get`].
+    pub fn retain_history(&self) -> Result<RetainedHistory, Fatal> {
+        // Holds the floor while the last compaction is read. This guard is not the one to keep: it
+        // also holds the changes whose large records are still being relocated.
+        let _kept = self.keep_pointed();
+        let applied = self.applied_state()?;
+        Ok(RetainedHistory {
+            store: Arc::clone(&self.epoch),
+            compacted: applied.compacted,
+            _pin: self.engine().floor().keep_changes(compaction::changes_from(&applied)),
+        })
+    }
+
+    /// Returns whether the history belongs to this view's store.
+    pub fn owns(&self, history: &RetainedHistory) -> bool {
+        Arc::ptr_eq(&self.epoch, &history.store)
+    }
+
+    /// Returns a view whose pages of changes ignore the compactions after the retained one. Ignores
+    /// the history of another store.
+    #[must_use]
+    pub fn with_history(self, history: &Arc<RetainedHistory>) -> Self {
+        Self { retained: self.owns(history).then(|| Arc::clone(history)), ..self }
+    }
+
+    /// Returns a read view for the family `changes` alone, which has the retained changes too.
+    fn with_retained<'a, R>(&self, moment: &ReadView<'a, R>) -> ReadView<'a, R> {
+        let compacted = self.retained.as_ref().map_or(moment.compacted, |kept| kept.compacted);
+        ReadView { compacted, ..*moment }
     }
 
     /// Like [`View::changes`], for the changes of a single key. The cost does not depend on the
@@ -273,7 +301,21 @@ impl<E: Engine> View<E> {
         // reads at `from` or later.
         let oldest = from.saturating_sub(1).max(1);
         self.read(oldest.cast_signed(), |moment| {
-            key_history::changes_of(moment, key, previous, from, max_bytes)
+            let retained = self.with_retained(moment);
+            if from > moment.compacted || retained.compacted == moment.compacted {
+                let page = key_history::changes_of(moment, key, previous, from, max_bytes)?;
+                return Ok(ChangesPage { compacted: retained.compacted, ..page });
+            }
+            // A compaction cuts the chain of a key's changes, so those of all keys are searched.
+            let mut revisions = Vec::new();
+            let wants_previous = |other: &[u8]| previous && other == key;
+            let mut take = |revision, change: Change| {
+                if change.key == key {
+                    append_change(&mut revisions, revision, change);
+                }
+            };
+            let page = history::changes(&retained, &wants_previous, from, max_bytes, &mut take)?;
+            Ok(ChangesPage { revisions, ..page })
         })
     }
 
@@ -313,7 +355,7 @@ impl<E: Engine> View<E> {
     /// # Errors
     /// As [`View::get`].
     pub fn lease_keys(&self, id: i64) -> Result<Vec<Bytes>, Fatal> {
-        decode::lease_keys(self.engine(), id)
+        self.read_newest(|moment| history::lease_keys(moment, id))
     }
 
     /// Returns the raised alarms.
@@ -436,6 +478,15 @@ impl<E: Engine> View<E> {
         ValueResolver(self.engine().freeze())
     }
 
+    /// Runs a read at the revision of the store, which cannot be refused.
+    fn read_newest<T>(
+        &self,
+        read: impl FnOnce(&ReadView<'_, SnapshotReader<'_, E>>) -> Result<T, Fatal>,
+    ) -> Result<T, Fatal> {
+        let read = self.read(0, |moment| Ok(read(moment)?))?;
+        read.map_err(|why| Fatal::corrupt(format!("cannot read at the newest revision: {why:?}")))
+    }
+
     /// Runs a read on one database snapshot. The snapshot has the whole history from `oldest` on,
     /// unless `oldest` is 0 or below, or compacted away.
     fn read<T>(
@@ -461,6 +512,30 @@ impl<E: Engine> View<E> {
         let _kept = self.engine().floor().keep(moment.revision);
         let snapshot = SnapshotReader::new(&self.store, &self.epoch)?;
         ruled(read(&snapshot.view()))
+    }
+}
+
+/// Appends a change to those of its revision, which is the last one or a later one.
+fn append_change(revisions: &mut Vec<RevisionChanges>, revision: u64, change: Change) {
+    match revisions.last_mut() {
+        Some(last) if last.revision == revision => last.changes.push(change),
+        _ => revisions.push(RevisionChanges { revision, changes: vec![change] }),
+    }
+}
+
+/// Guard that keeps the changes since one compaction on disk; see [`View::retain_history`].
+#[derive(Debug)]
+pub struct RetainedHistory {
+    /// Identifies the store, without keeping its database open.
+    store: Arc<SeqLock>,
+    compacted: u64,
+    _pin: HistoryPin,
+}
+
+impl RetainedHistory {
+    /// Returns the compaction from which on the changes are kept.
+    pub fn compacted(&self) -> u64 {
+        self.compacted
     }
 }
 

@@ -116,9 +116,19 @@ impl Floor {
     /// must take its snapshot after this call, and must refuse to read below the compaction
     /// revision that it finds there. No history after that revision was removed.
     pub fn keep(&self, revision: u64) -> HistoryPin {
+        self.pin(revision, None)
+    }
+
+    /// Protects only the changes from `changes_from` on, until the guard is dropped. The caller must
+    /// hold another guard meanwhile that shows that they are still there.
+    pub fn keep_changes(&self, changes_from: u64) -> HistoryPin {
+        self.pin(u64::MAX, Some(changes_from))
+    }
+
+    fn pin(&self, revision: u64, changes_from: Option<u64>) -> HistoryPin {
         let mut bounds = self.0.bounds.lock();
-        // Later changes may reference any of the changes from here on.
-        let changes_from = bounds.changes.written;
+        // Later changes may reference any of the changes from the last written limit on.
+        let changes_from = changes_from.unwrap_or(bounds.changes.written);
         bounds.past.begin(revision);
         bounds.changes.begin(changes_from);
         drop(bounds);

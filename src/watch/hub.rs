@@ -30,6 +30,8 @@ pub struct Hub {
     pub(super) told: u64,
     /// Revision of the last compaction, as far as the hub knows.
     pub(super) compacted: u64,
+    /// Revision from which on pages can be read despite later compactions, if there is one.
+    retained: Option<u64>,
     /// Number of ticks so far.
     pub(super) now: u64,
     pub(super) streams: BTreeMap<u64, Stream>,
@@ -59,6 +61,7 @@ impl Hub {
             revision,
             told: revision,
             compacted,
+            retained: None,
             now: 0,
             streams: BTreeMap::new(),
             index: Index::default(),
@@ -79,6 +82,7 @@ impl Hub {
         match input {
             Input::Applied(changes) => self.applied(changes, effects),
             Input::Jumped { revision, compacted } => self.jumped(revision, compacted),
+            Input::Retained(from) => self.retained = self.retained.max(Some(from)),
             Input::OpenStream(stream) => {
                 self.streams.entry(stream).or_default();
             }
@@ -137,6 +141,11 @@ impl Hub {
     /// entries and watches examined.
     pub fn work(&self) -> u64 {
         self.work
+    }
+
+    /// Returns the oldest revision from which a page can be read.
+    pub(super) fn readable_from(&self) -> u64 {
+        self.retained.map_or(self.compacted, |retained| retained.min(self.compacted))
     }
 
     fn applied(&mut self, changes: Changes, effects: &mut Vec<Effect>) {
@@ -232,15 +241,14 @@ impl Hub {
         let PageRequest { scope, from, contents, .. } = request;
         let start = (scope, from);
         self.backlog.end(&start);
-        let page = match page {
-            Ok(page) => page,
-            Err(compacted) => {
-                self.compacted = self.compacted.max(compacted);
-                // A compaction at this revision means that the store has reached it.
-                return self.jumped(compacted, compacted);
-            }
+        // The page may come from an installed snapshot, whose older history was never retained.
+        let compacted = page.as_ref().map_or_else(|compacted| *compacted, |page| page.compacted);
+        self.compacted = self.compacted.max(compacted);
+        self.retained = self.retained.map(|retained| retained.max(compacted));
+        let Ok(page) = page else {
+            // A compaction at this revision means that the store has reached it.
+            return self.jumped(compacted, compacted);
         };
-        self.compacted = self.compacted.max(page.compacted);
         // Newer events arrive with their batch.
         let next = page.next.min(self.revision + 1);
         let mut events = page.events;
@@ -348,6 +356,7 @@ impl Hub {
         events: Events,
         effects: &mut Vec<Effect>,
     ) -> Option<u64> {
+        let readable_from = self.readable_from();
         let stream = self.streams.get_mut(&id.stream)?;
         if !stream.has_room(self.queued_bytes, &self.options) {
             return mutant!(
@@ -358,7 +367,8 @@ impl Hub {
         }
         let watch = stream.watches.get_mut(&id.watch)?;
         watch.told_at = self.now;
-        let (revision, compacted) = (self.revision, self.compacted);
+        let revision = self.revision;
+        let compacted = readable_from.max(watch.compacted);
         self.send(
             id.stream,
             Notice::Events { watch: id.watch, revision, compacted, events },
@@ -429,7 +439,8 @@ impl Hub {
             self.told = self.revision;
             self.recent.clear();
         }
-        if self.told < self.revision && self.told + 1 < self.compacted {
+        let readable_from = self.readable_from();
+        if self.told < self.revision && self.told + 1 < readable_from {
             self.end_synced_compacted(effects);
         }
         let of_all = (Scope::All, self.told + 1);
@@ -440,10 +451,10 @@ impl Hub {
         while self.backlog.reads() < self.options.reads {
             let Some(start) = self.backlog.first().cloned() else { return };
             let (scope, next) = &start;
-            if *next < self.compacted + u64::from(mutant!(CompactionEndsWatch)) {
+            if *next < readable_from + u64::from(mutant!(CompactionEndsWatch)) {
                 for id in self
                     .backlog
-                    .take(scope, *next..mutant!(CompactionEndsWatch, self.compacted, next + 1))
+                    .take(scope, *next..mutant!(CompactionEndsWatch, readable_from, next + 1))
                 {
                     self.end_compacted(id, effects);
                 }

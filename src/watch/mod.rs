@@ -27,6 +27,9 @@
 //! sent everything. The hub reads the pages after it, and sends them to the synced watches like
 //! newly applied batches.
 //!
+//! A compaction does not end a watch that keeps up: [`Retention`] keeps the history readable until
+//! the open watches are past the compaction.
+//!
 //! Previous values (`prev_kv`) are looked up only while a watch requests them, and in a page only
 //! for the keys of such watches. Changes that arrived without them are read again for the watches
 //! that need them.
@@ -43,6 +46,7 @@ mod options;
 mod pages;
 mod recent;
 mod requests;
+mod retention;
 mod spec;
 mod stream;
 
@@ -57,6 +61,7 @@ pub use hub::Hub;
 pub use notice::{Notice, Refusal};
 pub use options::Options;
 pub use pages::{Contents, EventsPage, KeySet, PageRequest, Scope};
+pub use retention::Retention;
 pub use spec::Spec;
 
 /// Returns the approximate memory, in bytes, that a batch takes until the hub has handled it.
@@ -84,6 +89,9 @@ pub enum Input {
         /// The last compaction.
         compacted: u64,
     },
+    /// Pages can be read from this revision on, even after later compactions. Without this input,
+    /// each compaction ends the watches that are behind it.
+    Retained(u64),
     /// A stream was opened, under a number that was never used before.
     OpenStream(u64),
     /// The holder of a stream is gone.

@@ -36,7 +36,8 @@ pub enum Notice {
         watch: i64,
         /// The store's revision.
         revision: u64,
-        /// The last compaction. Changes up to it must be sent without their previous values.
+        /// The last compaction that affects the watch. Changes up to it must be sent without
+        /// their previous values.
         compacted: u64,
         /// The changes.
         events: Events,

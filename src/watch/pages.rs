@@ -84,7 +84,7 @@ pub struct EventsPage {
     pub events: Vec<Arc<Event>>,
     /// Everything before this revision was delivered, by this page or the pages before it.
     pub next: u64,
-    /// The last compaction at the time of the read.
+    /// The compaction from which on the history could be read.
     pub compacted: u64,
 }
 

@@ -37,8 +37,10 @@ impl Hub {
         let is_synced = next > self.told;
         if let Some(stream) = self.streams.get_mut(&stream) {
             let state = if is_synced { State::Synced } else { State::Behind };
-            let (scope, told_at) = (Scope::All, self.now);
-            let mut watch = Watch { spec, range, state, next, scope, told_at, due };
+            let scope = Scope::All;
+            let told_at = self.now;
+            let compacted = self.compacted;
+            let mut watch = Watch { spec, range, state, next, compacted, scope, told_at, due };
             if is_synced {
                 self.index.add(&watch.range, id);
             } else {
@@ -49,6 +51,10 @@ impl Hub {
                 stream.ahead.insert((start, number));
             }
             stream.watches.insert(number, watch);
+        }
+        // History is retained only for watches that were open before its compaction.
+        if start != 0 && start < self.compacted {
+            self.end_compacted(id, effects);
         }
         self.end_if_flooded(stream, effects);
     }
@@ -133,10 +139,11 @@ impl Hub {
     /// Ends all synced watches that have missed compacted revisions. The others continue from the
     /// compaction.
     pub(super) fn end_synced_compacted(&mut self, effects: &mut Vec<Effect>) {
-        for id in self.synced(|watch| watch.next < self.compacted) {
+        let readable_from = self.readable_from();
+        for id in self.synced(|watch| watch.next < readable_from) {
             self.end_compacted(id, effects);
         }
-        self.told = self.compacted - 1;
+        self.told = readable_from - 1;
     }
 
     /// Answers every stream that requested progress, if all its watches are synced and its queue

@@ -16,6 +16,8 @@ pub(super) struct Watch {
     /// The watch needs nothing from before this revision: it did not ask for that, or has been sent
     /// it. A synced watch may have been sent later revisions as well.
     pub next: u64,
+    /// The last compaction when the watch was opened.
+    pub compacted: u64,
     /// Scope of the pages that the watch waits for while it is behind.
     pub scope: Scope,
     /// Tick at which the watch was last sent a notice.

@@ -113,9 +113,14 @@ impl Lease for Etcd {
                 let view = self.read().await?;
                 let read = move || {
                     let keys = view.lease_keys(id)?;
-                    Ok(etcd.requester.may_see(view.auth(), &keys).map(|()| keys))
+                    // The lease may have ended since the leader told its time.
+                    let exists = !keys.is_empty() || view.lease(id)?.is_some();
+                    Ok(etcd.requester.may_see(view.auth(), &keys).map(|()| exists.then_some(keys)))
                 };
-                answer.keys = self.scan(read).await?.map_err(|refused| self.refused(refused))?;
+                match self.scan(read).await?.map_err(|refused| self.refused(refused))? {
+                    Some(keys) => answer.keys = keys,
+                    None => (answer.ttl, answer.granted_ttl) = (NO_TTL, 0),
+                }
             }
         }
         answer.header = Some(self.header_now()?);

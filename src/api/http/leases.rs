@@ -184,7 +184,12 @@ pub(super) async fn get(api: &Api, id: i64, head: &Parts) -> Result<Response, Re
         let keys = keys.iter().map(|key| Key(key)).collect();
         Ok(Ok(json(StatusCode::OK, &time_view(id, &time, Some(keys)))))
     };
-    api.read_and_keep(read).await
+    let answer = api.read_and_keep(read).await?;
+    // The lease may have ended, with its keys, since the leader told its time.
+    match api.handle.view()?.lease(id).map_err(|fatal| api.fail(fatal))? {
+        Some(_) => Ok(answer),
+        None => Err(Refusal::lease_not_found(id)),
+    }
 }
 
 /// POST /-/leases/{id}/keepalive

@@ -1,12 +1,13 @@
-//! Changes since a past revision, for watches that start there.
+//! Reads of the changes since a past revision.
 
-use std::ops::Bound;
+use std::{collections::BTreeSet, ops::Bound};
 
 use bytes::Bytes;
 use prost::Message;
 
 use super::{at_revision, decode, read_view::ReadView};
 use crate::{
+    error::Fatal,
     machine::{RevisionChanges, stop::Stopped},
     proto::{Change, Refused},
     storage::{Family, Reader, keys},
@@ -22,7 +23,7 @@ pub struct ChangesPage {
     pub next: u64,
     /// Revision of the store at the time of the read.
     pub revision: u64,
-    /// Last compacted revision at the time of the read.
+    /// Last compacted revision at the time of the read, or that of the view's retained history.
     pub compacted: u64,
 }
 
@@ -69,4 +70,33 @@ pub(in crate::machine) fn changes<R: Reader>(
         last = Some(revision);
     }
     Ok(page)
+}
+
+/// Returns the keys that are attached to a lease at the revision of the store, ascending.
+pub(in crate::machine) fn lease_keys<R: Reader>(
+    moment: &ReadView<'_, R>,
+    lease: i64,
+) -> Result<Vec<Bytes>, Fatal> {
+    let attached = decode::lease_keys(moment.reader, lease)?;
+    if !moment.is_deleting {
+        return Ok(attached);
+    }
+    // The index of leases already has the changes of an unfinished deletion, so they are undone.
+    let mut attached = BTreeSet::from_iter(attached);
+    let unfinished = Bound::Included(keys::change(moment.revision + 1, 0).to_vec().into());
+    for pair in moment.reader.scan(Family::Changes, (unfinished, Bound::Unbounded)) {
+        let (place, value) = pair?;
+        let change: Change = decode::decode(Family::Changes, &place, value)?;
+        if change.previous_revision > moment.revision {
+            continue;
+        }
+        let before = at_revision::before(moment.reader, &change)?;
+        if lease != 0 && before.is_some_and(|record| record.lease == lease) {
+            // Copies the key, so that the rest of the row is not kept in memory.
+            attached.insert(Bytes::copy_from_slice(&change.key));
+        } else {
+            attached.remove(&change.key);
+        }
+    }
+    Ok(attached.into_iter().collect())
 }

@@ -144,6 +144,12 @@ fn check_moment(engine: MemoryEngine, after: &View<MemoryEngine>) {
         let found = seen.get(&[key]).unwrap();
         assert_eq!(found.map(|record| record.value), expected.map(|pair| pair.value.clone()));
     }
+    for lease in 1..4 {
+        let attached = expected.iter().filter(|pair| pair.lease == lease);
+        let attached: Vec<_> = attached.map(|pair| pair.key.clone()).collect();
+        assert_eq!(seen.lease_keys(lease).unwrap(), attached, "the keys of lease {lease}");
+        assert!(attached.is_empty() || seen.lease(lease).unwrap().is_some(), "lease {lease}");
+    }
     for past in compacted.max(1)..=revision {
         assert_eq!(pairs(&seen, past.cast_signed()), pairs(after, past.cast_signed()));
         let hashes = [&seen, after].map(|view| view.hash_kv(past).unwrap().unwrap().hash);

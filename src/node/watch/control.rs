@@ -104,7 +104,7 @@ impl WatchStreams {
             view,
             outlets: Default::default(),
             pages: JoinSet::new(),
-            followed: false,
+            retention: None,
             corruption_mark,
             metrics,
             cancel,

@@ -23,7 +23,7 @@ use crate::{
     metrics::Metrics,
     node::corruption::CorruptionMark,
     storage::Engine,
-    watch::{Effect, EventsPage, Hub, Input, Notice, PageRequest},
+    watch::{Effect, EventsPage, Hub, Input, Notice, PageRequest, Retention},
 };
 
 /// Minimum number of ticks in the interval between progress notifications. After an event, the next
@@ -56,7 +56,8 @@ pub(in crate::node) struct WatchPump<E> {
     pub view: Arc<dyn Fn() -> View<E> + Send + Sync>,
     pub outlets: BTreeMap<u64, Outlet>,
     pub pages: JoinSet<Page>,
-    pub followed: bool,
+    /// The history that is kept for the watches. `None` while the feed is not followed.
+    pub retention: Option<Retention>,
     /// While the CORRUPT alarm names this member, all streams end.
     pub corruption_mark: CorruptionMark,
     pub metrics: Metrics,
@@ -106,6 +107,9 @@ impl<E: Engine> WatchPump<E> {
             // Before the requests: a new watch must not receive changes that were applied before it
             // was opened.
             for applied in self.feed.take() {
+                if matches!(applied, Input::Jumped { .. }) {
+                    self.retain_present_store()?;
+                }
                 self.handle(applied);
             }
             if let Some(input) = input {
@@ -113,14 +117,18 @@ impl<E: Engine> WatchPump<E> {
             }
             if let Some(delay) = tick_delay {
                 self.tick(delay.as_nanos() / tick.as_nanos());
+                // Missed ticks do not count: no watch could go on while this member was paused.
+                if let Some(retention) = &mut self.retention {
+                    retention.elapse(tick);
+                }
             }
             for requested in requests.drain(..) {
-                self.request(requested.request);
+                self.request(requested.request)?;
             }
-            if self.followed && self.hub.is_idle() {
-                self.followed = false;
+            if self.hub.is_idle() && self.retention.take().is_some() {
                 self.feed.unfollow();
             }
+            self.release_history()?;
             self.feed.want_previous(self.hub.wants_previous());
             self.metrics.watches.set(self.hub.watches() as u64);
             self.metrics.watch_queued_bytes.set(self.hub.queued_bytes() as u64);
@@ -140,11 +148,31 @@ impl<E: Engine> WatchPump<E> {
         activity.queued_notices.set(queued as u64);
     }
 
-    fn request(&mut self, request: Request) {
+    /// Starts to retain the history, unless that of the present store is retained already.
+    fn retain_present_store(&mut self) -> Result<(), Fatal> {
+        let view = (self.view)();
+        if !self.retention.as_ref().is_some_and(|retention| retention.is_of(&view)) {
+            let (retention, retained) = Retention::new(&view)?;
+            self.retention = Some(retention);
+            self.handle(retained);
+        }
+        Ok(())
+    }
+
+    /// Lets a compaction take effect once the watches are past it.
+    fn release_history(&mut self) -> Result<(), Fatal> {
+        let Some(retention) = &mut self.retention else { return Ok(()) };
+        if let Some(retained) = retention.release(&self.hub, &*self.view)? {
+            self.handle(retained);
+        }
+        Ok(())
+    }
+
+    fn request(&mut self, request: Request) -> Result<(), Fatal> {
         let input = match request {
             Request::OpenStream { stream, outlet } => {
-                if !self.followed {
-                    self.followed = true;
+                if self.retention.is_none() {
+                    self.retain_present_store()?;
                     let missed = self.feed.follow();
                     self.handle(missed);
                 }
@@ -161,6 +189,7 @@ impl<E: Engine> WatchPump<E> {
             Request::Taken { stream, notices, bytes } => Input::Taken { stream, notices, bytes },
         };
         self.handle(input);
+        Ok(())
     }
 
     fn handle(&mut self, input: Input) {
@@ -176,7 +205,10 @@ impl<E: Engine> WatchPump<E> {
                 }
                 Effect::End(stream) => drop(self.outlets.remove(&stream)),
                 Effect::Read(request) => {
-                    let view = (self.view)();
+                    let view = match &self.retention {
+                        Some(retention) => retention.extend((self.view)()),
+                        None => (self.view)(),
+                    };
                     self.pages.spawn_blocking(move || {
                         let page = read_page(&view, &request);
                         (request, page)

@@ -9,6 +9,7 @@ use crate::watch::{Input, Spec};
 enum Step {
     Apply(Vec<Vec<(u8, bool)>>),
     Compact(u64),
+    Retain,
     Deliver,
     Lose,
     OpenStream,
@@ -48,6 +49,7 @@ fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         8 => vec(changes, 1..5).prop_map(Step::Apply),
         1 => (0_u64..8).prop_map(Step::Compact),
+        1 => Just(Step::Retain),
         8 => Just(Step::Deliver),
         1 => Just(Step::Lose),
         1 => Just(Step::OpenStream),
@@ -68,6 +70,7 @@ fn run(world: &mut World, step: Step) {
     match step {
         Step::Apply(batch) => world.apply(&batch),
         Step::Compact(back) => world.compact(world.revision().saturating_sub(back)),
+        Step::Retain => world.retain(),
         Step::Deliver => world.deliver(),
         Step::Lose => world.lose(),
         Step::OpenStream => {

@@ -1,7 +1,12 @@
 //! Tests of what a watch receives, case by case.
 
+use std::time::Duration;
+
 use super::world::{SMALL, World, key};
-use crate::watch::{Input, Notice, Options, Refusal, Spec};
+use crate::watch::{
+    Input, Notice, Options, Refusal, Spec,
+    retention::{CLIENT_GRACE, READ_GRACE, is_awaited},
+};
 
 fn one_key(start_revision: u64) -> Spec {
     Spec { key: key(0), start_revision, ..Spec::default() }
@@ -187,6 +192,30 @@ fn watches_end_if_an_installed_snapshot_lacks_their_events() {
     world.answer_read(0);
     let told = short(world.take_all(stream));
     assert_eq!(told, ["created 1", "created 1", "compacted 4", "events [4, 5]"]);
+}
+
+#[test]
+fn a_compaction_waits_for_watches_but_not_for_ever() {
+    let (mut world, stream) = world();
+    world.retain();
+    world.open(stream, 1, one_key(0));
+    for _ in 0..30 {
+        world.put(0);
+        world.deliver();
+    }
+    world.put(1);
+    world.compact(32);
+    world.lose();
+    world.deliver();
+    let awaited = |world: &World| {
+        [Duration::ZERO, CLIENT_GRACE, READ_GRACE].map(|waited| is_awaited(&world.hub, 32, waited))
+    };
+    assert_eq!(awaited(&world), [true, false, false], "the client leaves its queue full");
+    world.take_all(stream);
+    assert_eq!(awaited(&world), [true, true, false], "a page is being read");
+    world.settle();
+    assert_eq!(awaited(&world), [false; 3]);
+    assert_eq!(world.holders[&stream].watches[&1].events, 30);
 }
 
 #[test]

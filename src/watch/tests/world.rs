@@ -43,6 +43,8 @@ pub struct World {
     /// All changes so far. The first revision is 2.
     history: Vec<RevisionChanges>,
     pub compacted: u64,
+    /// The compaction from which on the history is retained, if it is.
+    retained: Option<u64>,
     /// Batches that the hub has not received yet.
     pub feed: VecDeque<Changes>,
     /// Whether batches were lost and the hub has not been told yet.
@@ -84,6 +86,7 @@ impl World {
             options,
             history: Vec::new(),
             compacted: 0,
+            retained: None,
             feed: VecDeque::new(),
             lost: false,
             reads: Vec::new(),
@@ -118,6 +121,16 @@ impl World {
             self.compacted = revision;
             self.push(Vec::new());
         }
+    }
+
+    /// Retains the history from the last compaction on, and no older one.
+    pub fn retain(&mut self) {
+        self.retained = Some(self.compacted);
+        self.give(Input::Retained(self.compacted));
+    }
+
+    fn readable_from(&self) -> u64 {
+        self.retained.unwrap_or(self.compacted)
     }
 
     fn push(&mut self, revisions: Vec<RevisionChanges>) {
@@ -185,8 +198,9 @@ impl World {
         }
         let request = self.reads.remove(place % self.reads.len());
         let from = request.from;
-        let page = if from < self.compacted {
-            Err(self.compacted)
+        let compacted = self.readable_from();
+        let page = if from < compacted {
+            Err(compacted)
         } else {
             let rest = self.history.iter().filter(|changes| changes.revision >= from);
             let held = rest.filter_map(|changes| held(changes, &request));
@@ -195,7 +209,7 @@ impl World {
                 Some(last) if revisions.len() == self.options.page_bytes => last.revision + 1,
                 _ => from.max(self.revision() + 1),
             };
-            Ok(EventsPage { events: events_of(revisions), next, compacted: self.compacted })
+            Ok(EventsPage { events: events_of(revisions), next, compacted })
         };
         self.give(Input::Page { request, page });
     }
@@ -207,6 +221,7 @@ impl World {
 
     /// Lets a holder take a notice, and checks the notice.
     pub fn take(&mut self, stream: u64) -> Option<Notice> {
+        let readable_from = self.readable_from();
         let holder = self.holders.get_mut(&stream)?;
         let (notice, bytes) = holder.queue.pop_front()?;
         holder.taken += 1;
@@ -216,6 +231,11 @@ impl World {
         let taken = (holder.taken, holder.taken_bytes);
         if report {
             (holder.taken, holder.taken_bytes) = (0, 0);
+        }
+        if let Notice::Compacted { watch, compacted, .. } = &notice {
+            let told = &holder.watches[watch];
+            let began_too_early = (1..*compacted).contains(&told.spec.start_revision);
+            assert!(began_too_early || told.upto + 1 < readable_from, "retained for {told:?}");
         }
         holder.check(&self.history, self.compacted, &notice);
         if report {

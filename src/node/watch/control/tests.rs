@@ -14,9 +14,10 @@ use crate::{
     proto::{
         Alarms, Command, Compact, Put,
         command::Op,
-        etcdserverpb::{AlarmMember, AlarmType},
+        etcdserverpb::{AlarmMember, AlarmType, DeleteRangeRequest},
     },
-    storage::memory::MemoryEngine,
+    storage::{Family, memory::MemoryEngine},
+    version::STEPS,
 };
 
 type Machine = StateMachine<MemoryEngine>;
@@ -33,16 +34,15 @@ struct Site {
 }
 
 fn machine() -> Machine {
-    StateMachine::open(MemoryEngine::default()).unwrap()
+    StateMachine::open(MemoryEngine::default()).unwrap().deleting_at_once(2)
 }
 
 fn apply(machine: &mut Machine, op: Op) -> crate::machine::Changes {
     let mut entry = Entry::default();
     entry.set_index(machine.position().index + 1);
     entry.set_term(1);
-    entry.set_data(
-        command::encode_payload(vec![Command { id: None, op: Some(op), caller: None }]).into(),
-    );
+    let commands = vec![Command { id: None, op: Some(op), caller: None }];
+    entry.set_data(command::encode_payload_from(STEPS, commands).into());
     machine.apply(&[entry]).unwrap().changes
 }
 
@@ -77,6 +77,34 @@ impl Site {
 
     fn put(&mut self, key: &'static str) {
         self.apply(put(key, Bytes::from_static(b"value")));
+    }
+
+    /// Compacts at the newest revision, and removes from the disk what may be removed.
+    fn compact(&mut self) {
+        self.apply(Op::Compact(Compact { revision: self.machine.revision() }));
+        while self.machine.relocate(usize::MAX).unwrap() {}
+        self.machine.flush().unwrap();
+        self.machine.engine().forget();
+    }
+
+    /// Opens a stream with one watch.
+    async fn watch(&self, spec: Spec) -> (WatchControl, WatchNotices) {
+        let (control, mut notices) = self.watching.stream().unwrap();
+        control.open(0, spec).await;
+        created(&mut notices).await;
+        (control, notices)
+    }
+
+    /// Waits until the last compaction may take effect on the disk.
+    async fn released(&self) {
+        let floor = self.machine.engine().floor();
+        let compacted = self.machine.view().compacted().unwrap();
+        let released = async {
+            while floor.awaited(Family::Changes) < compacted {
+                tokio::task::yield_now().await;
+            }
+        };
+        timeout(Duration::from_secs(20), released).await.expect("the history is released");
     }
 }
 
@@ -159,6 +187,53 @@ async fn a_slow_client_catches_up_from_the_history() {
     assert_eq!(revisions(&mut slow, 3001).await, expected);
     site.put("k");
     assert_eq!(revisions(&mut slow, 3002).await, [3002]);
+}
+
+/// The pump shares the test's thread, so it sees the changes only after their compaction.
+#[tokio::test]
+async fn a_compaction_behind_a_deletion_in_steps_ends_no_watch() {
+    let mut site = Site::new();
+    ["a", "b", "c"].into_iter().for_each(|key| site.put(key));
+    let (control, mut unrelated) = site.watch(spec(0)).await;
+    let (key, range_end) = (Bytes::from("a"), Bytes::from("d"));
+    let of_deleted = Spec { key: key.clone(), range_end: range_end.clone(), ..spec(0) };
+    let (_control, mut deleted) = site.watch(Spec { prev_kv: true, ..of_deleted }).await;
+    site.apply(Op::DeleteRange(DeleteRangeRequest { key, range_end, prev_kv: false }));
+    site.put("k");
+    site.put("k");
+    site.compact();
+
+    // The retained history is not for new watches.
+    control.open(1, spec(6)).await;
+    created(&mut unrelated).await;
+    let ended = next(&mut unrelated).await;
+    assert!(matches!(ended, Some(Notice::Compacted { watch: 1, compacted: 7, .. })), "{ended:?}");
+
+    assert_eq!(revisions(&mut unrelated, 7).await, [6, 7]);
+    let Some(Notice::Events { events, compacted, .. }) = next(&mut deleted).await else {
+        panic!("the deletions are missing");
+    };
+    assert_eq!(events.iter().filter(|event| event.has_previous(compacted)).count(), 3);
+    site.released().await;
+}
+
+#[tokio::test]
+async fn a_compaction_behind_a_burst_ends_no_watch() {
+    let mut site = Site::new();
+    let (_control, mut notices) = site.watch(spec(0)).await;
+    // More than the feed and the stream's queue hold, and so many revisions that the watch then
+    // asks for pages of its key alone.
+    let value = Bytes::from(vec![b'v'; 1 << 20]);
+    (0..12).for_each(|_| site.apply(put("k", value.clone())));
+    (0..Options::default().near_revisions).for_each(|_| site.put("other"));
+    site.put("k");
+    site.compact();
+    let last = site.machine.revision();
+    let (_control, mut later) = site.watch(spec(last)).await;
+    assert_eq!(revisions(&mut later, last).await, [last]);
+    let expected: Vec<u64> = (2..=13).chain([last]).collect();
+    assert_eq!(revisions(&mut notices, last).await, expected);
+    site.released().await;
 }
 
 #[tokio::test]
