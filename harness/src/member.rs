@@ -66,6 +66,8 @@ pub struct Member {
     pub id: u64,
     binary: PathBuf,
     place: Place,
+    /// Whether the member is started with etcd's command line.
+    is_etcd: bool,
     flags: BTreeMap<String, Option<String>>,
     environment: BTreeMap<String, String>,
     /// Value of `--data-dir`.
@@ -90,6 +92,7 @@ impl Member {
         let mut member = Self {
             id,
             binary: binary.to_owned(),
+            is_etcd: false,
             flags: BTreeMap::new(),
             environment: BTreeMap::new(),
             data_dir: PathBuf::new(),
@@ -109,6 +112,48 @@ impl Member {
         member.set("--heartbeat-interval", "50ms");
         member.set("--election-timeout", "500ms");
         Ok(member)
+    }
+
+    /// Replaces all options by flags of etcd's command line, with the same addresses and timing.
+    /// `cluster` has the [entries](Self::etcd_entry) of all members.
+    pub fn use_etcd_flags(&mut self, cluster: &str) {
+        self.is_etcd = true;
+        self.flags.clear();
+        let client_url = self.endpoint.url().to_owned();
+        self.set("--name", self.etcd_name());
+        self.set("--listen-client-urls", &client_url);
+        self.set("--advertise-client-urls", client_url);
+        self.set("--listen-peer-urls", self.peer_url());
+        self.set("--initial-advertise-peer-urls", self.peer_url());
+        self.set("--initial-cluster", cluster);
+        self.set_data_dir(&self.data_dir.join(self.etcd_name()));
+        self.set("--heartbeat-interval", "50");
+        self.set("--election-timeout", "500");
+    }
+
+    /// Returns whether the member is started with etcd's command line.
+    pub fn is_etcd(&self) -> bool {
+        self.is_etcd
+    }
+
+    /// Returns the member's entry in `--initial-cluster`.
+    pub fn etcd_entry(&self) -> String {
+        format!("{}={}", self.etcd_name(), self.peer_url())
+    }
+
+    fn etcd_name(&self) -> String {
+        format!("m{}", self.place.peer_port)
+    }
+
+    /// Takes the ID that the running member reports. With etcd's command line it is a hash.
+    ///
+    /// # Errors
+    /// When the member does not answer.
+    pub async fn learn_id(&mut self) -> Result<()> {
+        let id = self.endpoint.status().await.and_then(|status| status["id"].as_u64());
+        self.id = id.ok_or_else(|| Error::other(format!("member {} tells no ID", self.id)))?;
+        self.endpoint.id = self.id;
+        Ok(())
     }
 
     /// Sets an option for the next start.
@@ -153,7 +198,7 @@ impl Member {
 
     /// Returns the member's own data directory.
     pub fn data(&self) -> PathBuf {
-        self.data_dir.join(self.id.to_string())
+        if self.is_etcd { self.data_dir.clone() } else { self.data_dir.join(self.id.to_string()) }
     }
 
     /// Returns the peer URL.
@@ -203,6 +248,7 @@ impl Member {
                 command
             }
         };
+        command.args(self.is_etcd.then_some("etcd"));
         for (option, value) in &self.flags {
             command.arg(option).args(value);
         }

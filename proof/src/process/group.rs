@@ -53,6 +53,26 @@ impl Group {
         Self::new(binary, places)
     }
 
+    /// Gives the initial members etcd's command line.
+    pub fn use_etcd_flags(&mut self) {
+        let entries: Vec<String> = self.members.iter().map(Member::etcd_entry).collect();
+        for member in &mut self.members {
+            member.use_etcd_flags(&entries.join(","));
+        }
+    }
+
+    /// Takes the IDs that the running members report.
+    ///
+    /// # Errors
+    /// When a member does not answer.
+    pub async fn learn_ids(&mut self) -> Result<()> {
+        for member in &mut self.members {
+            member.learn_id().await?;
+        }
+        self.members.sort_by_key(|member| member.id);
+        Ok(())
+    }
+
     /// Sets an option of every member for its next start.
     pub fn set(&mut self, option: &str, value: &str) {
         for member in &mut self.members {
@@ -94,12 +114,29 @@ impl Group {
     pub async fn add_member(&self, binary: &Path, id: u64) -> Result<Member> {
         let mut member = Member::new(id, binary, Place::on_loopback()?, self.dir())?;
         let live = self.members.iter().filter(|member| member.is_live()).chain([&member]);
-        let list: Vec<String> = live.map(|m| format!("{}={}", m.id, m.peer_url())).collect();
-        member.set("--cluster", list.join(","));
-        member.set_join(true);
+        if self.members.iter().any(Member::is_etcd) {
+            let entries: Vec<String> = live.map(Member::etcd_entry).collect();
+            member.use_etcd_flags(&entries.join(","));
+            member.set("--initial-cluster-state", "existing");
+        } else {
+            let list: Vec<String> = live.map(|m| format!("{}={}", m.id, m.peer_url())).collect();
+            member.set("--cluster", list.join(","));
+            member.set_join(true);
+        }
         let body = serde_json::json!({ "id": id, "peer_url": member.peer_url() }).to_string();
         let added = async || self.ask(Method::POST, "/-/members", &body, &[201]).await;
         eventually("the addition of a member", added).await?;
+        if member.is_etcd() {
+            // The new member compares its list with that of any other.
+            let is_listed = async || {
+                for endpoint in self.endpoints() {
+                    let list = endpoint.request(Method::GET, "/-/members", "").await.ok()?;
+                    list.text().contains(&format!("{}\"", member.peer_url())).then_some(())?;
+                }
+                Some(())
+            };
+            eventually("every member lists the new one", is_listed).await?;
+        }
         Ok(member)
     }
 
