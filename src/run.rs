@@ -93,8 +93,16 @@ enum End {
 async fn serve(config: Config, clients: &Handle, stop: &Stop, logger: Logger) -> Result<(), Fatal> {
     let mut serving = Serving::start(config, clients, logger.clone()).await?;
     stop.has_started();
-    supervisor::ready(&logger);
+    let handle = serving.node.handle();
+    let notify_ready = async {
+        if handle.until_joined().await {
+            supervisor::ready(&logger);
+        }
+        std::future::pending().await
+    };
     let ended = tokio::select! {
+        biased;
+        never = notify_ready => never,
         ended = serving.node.ended() => {
             supervisor::stopping(&logger);
             ended

@@ -14,6 +14,8 @@ mod files;
 mod flags;
 #[path = "etcd_command_line/forks.rs"]
 mod forks;
+#[path = "etcd_command_line/health.rs"]
+mod health;
 #[path = "etcd_command_line/imports.rs"]
 mod imports;
 #[path = "etcd_command_line/listeners.rs"]

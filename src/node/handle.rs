@@ -46,6 +46,8 @@ pub(super) struct NodeState {
     pub request_timeout: Duration,
     pub election_timeout: Duration,
     pub started: StdInstant,
+    /// Whether the node was started to join an existing cluster.
+    pub joins: bool,
     pub phase: watch::Sender<Phase>,
     pub closing: StreamShutdown,
     /// Time at which this member last lost its leader, or started.

@@ -196,6 +196,7 @@ impl Node {
                 request_timeout: config.request_timeout,
                 election_timeout: config.election_timeout,
                 started: Instant::now(),
+                joins: config.join,
                 phase: observed::Sender::new(forming),
                 closing: StreamShutdown::default(),
                 leader_lost: observed::Sender::new(tokio::time::Instant::now()),

@@ -2,10 +2,13 @@
 
 use std::time::Duration;
 
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::{Handle, handle::Phase};
 use crate::machine;
+
+/// Pause between two looks at whether this member has joined.
+const JOIN_POLL: Duration = Duration::from_millis(20);
 
 /// Role of a node, and the leader that it knows.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -32,7 +35,11 @@ impl Handle {
             Phase::Running(running) => {
                 let role = *running.role.borrow();
                 let members = running.directory.applied();
-                let learner = machine::member(&members, member_id).is_some_and(|own| own.learner);
+                let learner = match machine::member(&members, member_id) {
+                    Some(own) => own.learner,
+                    // A new member is not in its own list until it has copied the data.
+                    None => !members.removed_ids.contains(&member_id),
+                };
                 Leadership {
                     cluster_id: running.identity.cluster_id,
                     member_id,
@@ -48,6 +55,35 @@ impl Handle {
                 ..Leadership::default()
             },
         }
+    }
+
+    /// Returns whether this member was added to a cluster and lacks the role that it was added for.
+    /// Nothing may call it healthy meanwhile: scripts would stop the next member, and count on this
+    /// one's vote.
+    pub fn is_joining(&self) -> bool {
+        let id = self.shared.id;
+        match &*self.shared.phase.borrow() {
+            Phase::Running(running) => {
+                let members = running.directory.applied();
+                match machine::member(&members, id) {
+                    Some(own) => own.learner && !own.stays_learner(),
+                    None => !members.removed_ids.contains(&id),
+                }
+            }
+            _ => self.shared.joins,
+        }
+    }
+
+    /// Waits until this member [is not joining](Self::is_joining). Returns `false` if the node stops
+    /// first.
+    pub async fn until_joined(&self) -> bool {
+        while self.is_joining() {
+            tokio::select! {
+                () = self.until_closing() => return false,
+                () = sleep(JOIN_POLL) => {}
+            }
+        }
+        true
     }
 
     /// Returns the time that a member waits for its leader before it starts an election.

@@ -3,7 +3,8 @@
 //! Uses the protocol of `sd_notify(3)`: one datagram to the socket in `NOTIFY_SOCKET`. Sends
 //! nothing if that variable is not set. A unit with `Type=notify` counts as started once the client
 //! port listens. It must not wait until a new cluster has a leader, because systemd may start the
-//! units of the other members only after this one.
+//! units of the other members only after this one. A member that joins a running cluster does wait
+//! until it counts, because whoever started it may stop another member next.
 
 use sd_notify::NotifyState;
 use slog::{Logger, info, warn};

@@ -193,8 +193,12 @@ fn list(members: &Members) -> Vec<Member> {
 }
 
 /// Converts a member to etcd's message. As in etcd, a member that never started has neither a name
-/// nor a client URL.
+/// nor a client URL. The same holds until a member that was added as a voter has its vote, because
+/// scripts count on the vote of a member that is listed as started.
 fn describe(member: &proto::Member) -> Member {
+    if member.learner && !member.stays_learner() {
+        return Member { id: member.id, peer_ur_ls: member.peer_urls(), ..Member::default() };
+    }
     let is_unnamed = member.name.is_empty() && !member.client_url.is_empty();
     Member {
         id: member.id,

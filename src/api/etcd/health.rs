@@ -1,6 +1,6 @@
 //! gRPC's health service. This member is reported as serving while it knows a leader, unless the
-//! CORRUPT alarm names it. Started as etcd, it needs no leader, because it still answers
-//! serializable reads.
+//! CORRUPT alarm names it or it is still joining. Started as etcd, it needs no leader, because it
+//! still answers serializable reads.
 
 use std::pin::Pin;
 
@@ -33,7 +33,7 @@ impl Etcd {
         let is_led = self.is_started_as_etcd() || self.handle().leadership().leader_id != 0;
         if !SERVICES.contains(&service) {
             ServingStatus::ServiceUnknown
-        } else if is_led && !self.handle().is_marked_corrupt() {
+        } else if is_led && !self.handle().is_marked_corrupt() && !self.handle().is_joining() {
             ServingStatus::Serving
         } else {
             ServingStatus::NotServing
@@ -83,6 +83,9 @@ impl Health for Etcd {
             let service = service.clone();
             async move {
                 let handle = etcd.handle();
+                if told == Some(ServingStatus::NotServing) && !handle.until_joined().await {
+                    return None;
+                }
                 let goes_on = match told {
                     None => true,
                     Some(told @ (ServingStatus::Serving | ServingStatus::NotServing))

@@ -196,10 +196,15 @@ impl Etcd {
         if request.serializable {
             return self.view();
         }
-        if self.handle().leadership().learner {
-            return Err(Error::NotForLearner.into());
-        }
-        self.read_keys().await
+        let check_voter = || match self.handle().leadership().learner {
+            true => Err(Error::NotForLearner),
+            false => Ok(()),
+        };
+        check_voter()?;
+        let view = self.read_keys().await?;
+        // Health checks use this read, and it may have waited until a new member became a learner.
+        check_voter()?;
+        Ok(view)
     }
 
     /// Returns where to run the read of a Range request.

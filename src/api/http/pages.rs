@@ -37,6 +37,9 @@ const TIMEOUT: Duration = Duration::from_millis(250);
 
 const PLAIN_TEXT: &str = "text/plain; charset=utf-8";
 
+/// Reason why a member that is joining is not healthy.
+const JOINING: &str = "this member is still joining the cluster, and has no vote";
+
 const VARIABLES: &str = "/debug/vars";
 
 /// Query options that only reads of keys have.
@@ -125,6 +128,7 @@ impl Check {
             Self::NonLearner if api.handle.leadership().learner => {
                 Err("etcdserver: rpc not supported for learner".into())
             }
+            Self::NonLearner if api.handle.is_joining() => Err(JOINING.into()),
             Self::DataCorruption | Self::NonLearner => Ok(()),
         }
     }
@@ -300,6 +304,9 @@ async fn check_health(api: &Api, query: &Query) -> Result<(), String> {
     if let Some(alarm) = api.handle.alarms().alarms.iter().find(concerns) {
         return Err(format!("ALARM {}", alarm.alarm().as_str_name()));
     }
+    if api.handle.is_joining() {
+        return Err(JOINING.into());
+    }
     let read = if query.has_value("serializable", "true") {
         read_own_state(api)
     } else if leadership.leader_id == 0 {
@@ -310,10 +317,10 @@ async fn check_health(api: &Api, query: &Query) -> Result<(), String> {
     read.map_err(|why| format!("RANGE ERROR:{why}"))
 }
 
-/// Checks that a linearizable read succeeds. Started as etcd, a learner passes too, and errors have
-/// etcd's texts.
+/// Checks that a linearizable read succeeds. Started as etcd, a member that was added as a learner
+/// passes too, and errors have etcd's texts.
 async fn read_linearizably(api: &Api) -> Result<(), String> {
-    if !api.is_etcd || api.handle.leadership().cluster_id == 0 {
+    if !api.is_etcd || api.handle.leadership().cluster_id == 0 || api.handle.is_joining() {
         return api.handle.is_ready().await;
     }
     let read = api.handle.read().await.map(drop);
