@@ -35,7 +35,8 @@ impl Fatal {
     pub fn corrupt(what: impl Into<String>) -> Self {
         Self::new(
             what,
-            "the data directory is damaged: remove this member and add it again under a new id",
+            "the data directory is damaged: remove this member and add it again under a new id if the \
+             others have a quorum; keep the directory",
         )
     }
 }

@@ -19,7 +19,7 @@
 //! the first. `tests/tidy.rs` enforces this.
 //!
 //! ```text
-//! error, config, proto <- storage | net <- machine | raftlog <- replica | watch | lease | check <- transport <- node <- api <- run | snapshot | cert | playground <- cli, main
+//! error, config, proto <- storage | net <- machine | raftlog <- replica | lifecycle | watch | lease | check <- transport <- node <- api <- run | snapshot | cert | playground <- cli, main
 //! ```
 //!
 //! | module | job |
@@ -33,6 +33,7 @@
 //! | [`machine`] | the replicated state machine: keys, revisions, leases, members, users |
 //! | [`raftlog`] | the raft log, for raft to read and for the log thread to write |
 //! | [`replica`] | raft and all decisions around it |
+//! | [`lifecycle`] | decides when a member founds, joins, is forced, doubts itself or leaves |
 //! | [`watch`] | matches changes with watches, and feeds slow ones from the history |
 //! | [`lease`] | the leader's clock for all leases |
 //! | [`check`] | consistency check: compares the state hashes of the members |
@@ -104,7 +105,8 @@
 //! A member on an older copy of its data could vote a second time in the same term, and would lack
 //! entries that it has confirmed. Nothing in the copy itself shows that. So every member stores the
 //! newest durable state that it knows of each peer: term, vote and last log entry. A member that
-//! comes back with less is refused.
+//! comes back with less is refused. [`lifecycle`] decides that, and what follows when a cluster is
+//! founded twice, restored or forced.
 //!
 //! # How a diverged member is found
 //!
@@ -131,6 +133,7 @@ pub mod cli;
 pub mod config;
 pub mod error;
 pub mod lease;
+pub mod lifecycle;
 pub mod logging;
 pub mod machine;
 pub mod metrics;

@@ -106,6 +106,20 @@ mutants! {
     /// The known durable state of the peers is stored only together with other writes.
     ForgetWhatWasHeard,
 
+    // The life of a member.
+    /// A member goes on beside a rival that has a quorum.
+    ServeBesideRival,
+    /// A member stops for a rival that has no quorum.
+    YieldWithoutQuorum,
+    /// A member ends for good because a rival's log has removed its id.
+    ObeyRivalsRemoval,
+    /// The member with the newest data cannot be forced while a rival with a quorum runs.
+    RefuseForceBesideRival,
+    /// A force that was interrupted after it stored its members is taken for a flag left on.
+    RefuseRepeatedForce,
+    /// A joining member takes the binding from its own interrupted start for another's.
+    DisownBinding,
+
     // Reads.
     /// The leader serves reads by its lease, without a confirmation of its leadership.
     LeaseBasedRead,

@@ -14,7 +14,7 @@ const LAYERS: &[&[&str]] = &[
     &["error", "config", "proto", "metrics", "logging", "mutants", "version", "processor"],
     &["storage", "net"],
     &["machine", "raftlog"],
-    &["replica", "watch", "lease", "check"],
+    &["replica", "lifecycle", "watch", "lease", "check"],
     &["transport"],
     &["node"],
     &["api"],

@@ -35,6 +35,9 @@ pub struct NodeStatus {
     pub revision: u64,
     /// Whether this member is a learner.
     pub learner: bool,
+    /// Reason why this member takes no part in its cluster, with a remedy.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub doubt: Option<String>,
     /// Time since the process started.
     #[serde(rename = "uptime_s", serialize_with = "whole_seconds")]
     pub uptime: Duration,

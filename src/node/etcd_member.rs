@@ -9,7 +9,6 @@ use super::{
     Handle, Parts,
     handle::{Phase, Running},
     markers::Marker,
-    start::majority::already_bootstrapped,
 };
 use crate::{
     config::EtcdMember,
@@ -81,11 +80,6 @@ impl Parts {
     /// Has this member's incarnation, name and client URLs replicated.
     async fn publish(&self, running: &Running, own: &EtcdMember) -> Result<(), Fatal> {
         let Identity { member_id: id, incarnation, .. } = running.identity;
-        let mut follow = running.directory.subscribe();
-        // A member that has just joined needs its flags until it has received the members.
-        while machine::member(&running.directory.applied(), id).is_none() {
-            let _either = timeout(PAUSE, follow.changed()).await;
-        }
         store_member_id(&own.dir, id)?;
         loop {
             // The stored members may be older than an earlier start's name or URLs.
@@ -94,11 +88,13 @@ impl Parts {
                 continue;
             }
             let members = running.directory.applied();
-            let Some(listed) = machine::member(&members, id) else { return Ok(()) };
+            // A member that has just joined is listed once it has its first snapshot.
+            let Some(listed) = machine::member(&members, id) else {
+                sleep(PAUSE).await;
+                continue;
+            };
             let op = if listed.incarnation == 0 {
                 Op::BindIncarnation(BindIncarnation { id, incarnation })
-            } else if listed.incarnation != incarnation {
-                return Err(already_bootstrapped(id));
             } else if listed.name != own.name || listed.client_urls() != own.client_urls {
                 let (name, client_urls) = (own.name.clone(), own.client_urls.clone());
                 Op::PublishMember(PublishMember { id, name, client_urls })
@@ -115,17 +111,14 @@ impl Parts {
         }
     }
 
-    /// Stores and logs that this member was removed from its cluster.
-    pub(super) fn note_removal(&self) -> Result<(), Fatal> {
+    /// Logs that this member was removed from its cluster.
+    pub(super) fn log_removal(&self) {
         slog::info!(self.logger, "removed from the cluster");
-        if let Some(own) = &self.config.etcd_member {
-            // Members that a forced cluster has dismissed could otherwise elect a leader again.
-            Marker::REMOVED.write(&own.dir, "")?;
+        if self.config.etcd_member.is_some() {
             // In etcd's words, because start scripts wait for them.
             slog::warn!(self.logger, "server error";
                 "error" => "the member has been permanently removed from the cluster");
             slog::warn!(self.logger, "data-dir used by this member must be removed");
         }
-        Ok(())
     }
 }

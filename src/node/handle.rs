@@ -255,7 +255,11 @@ impl Handle {
             ..NodeStatus::default()
         };
         let phase = self.shared.phase.borrow().clone();
-        let Phase::Running(running) = phase else { return forming };
+        let running = match phase {
+            Phase::Running(running) => running,
+            Phase::Forming(why) => return NodeStatus { doubt: Some(why), ..forming },
+            Phase::Stopping => return forming,
+        };
         let status = running.status.borrow().clone();
         let learner = !running.votes(self.shared.id);
         let databases = running.view.read().clone();
@@ -271,6 +275,7 @@ impl Handle {
             snapshot_index: status.snapshot_index,
             revision: self.report(databases.view.revision()).unwrap_or_default(),
             learner,
+            doubt: running.inbox.suspension(),
             db_size_bytes: databases.raft.size_bytes() + databases.state.size_bytes(),
             pending_proposals: status.pending_proposals as u64,
             peers: status

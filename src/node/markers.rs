@@ -18,14 +18,16 @@ pub(super) struct Marker(&'static str);
 impl Marker {
     /// The member's id in hexadecimal, because neither the flags nor the path contain it.
     pub const MEMBER_ID: Self = Self("member-id");
-    /// Incarnations of the members; see `lineage`.
+    /// Incarnations of the members; see [`Lineage`](crate::lifecycle::Lineage).
     pub const LINEAGE: Self = Self("lineage");
+    /// Ids and URLs of members that the state does not list.
+    pub const CONTACTS: Self = Self("contacts");
     /// Exists once the member knows of its removal, which its own log may lack.
     pub const REMOVED: Self = Self("removed");
+    /// Exists once the member knows that another one was forced.
+    pub const SUPERSEDED: Self = Self("superseded");
     /// Exists while `--force-new-cluster` changes the log.
     pub const FORCING: Self = Self("forcing");
-    /// Exists once a sole founder knows that its cluster existed before.
-    pub const FOUNDED_TWICE: Self = Self("founded-twice");
 
     pub fn path(self, dir: &Path) -> PathBuf {
         dir.join(self.0)
@@ -38,6 +40,12 @@ impl Marker {
             Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(cause) => Err(self.failure("read", dir, cause)),
         }
+    }
+
+    /// Returns the parsed text. A missing file counts as an empty one.
+    pub fn parse<T>(self, dir: &Path, parse: fn(&str) -> Option<T>) -> Result<T, Fatal> {
+        let parsed = parse(&self.read(dir)?.unwrap_or_default());
+        parsed.ok_or_else(|| Fatal::corrupt(format!("{} is damaged", self.path(dir).display())))
     }
 
     pub fn write(self, dir: &Path, line: &str) -> Result<(), Fatal> {

@@ -6,7 +6,7 @@
 //!
 //! | module | job |
 //! |---|---|
-//! | `start` | bootstrap, join, checks before the start, this member's own address |
+//! | `start` | drives the [`lifecycle`](crate::lifecycle); this member's own address |
 //! | `running` | builds and starts the threads and tasks of a member |
 //! | `raft_task` | owns the replica: feeds it events and carries out its effects |
 //! | `log_thread` | only writer of the raft database |
@@ -25,7 +25,6 @@
 //! | `check` | compares the members' state hashes |
 //! | `upkeep` | auto-compaction, storage quota, freeing disk space |
 //! | `etcd_member` | publishes the name and URLs of a member with etcd's command line |
-//! | `lineage` | keeps apart two clusters that were founded with the same ids |
 //! | `markers` | small files with facts about this member alone |
 //! | `data_dir` | layout of the data directory |
 //! | `member_dir` | the directory `member` of etcd's command line, and the moves into it |
@@ -41,7 +40,6 @@ mod etcd_member;
 mod forwarding;
 mod handle;
 mod lease;
-mod lineage;
 mod log_thread;
 mod markers;
 mod member_dir;
@@ -60,7 +58,7 @@ mod waiters;
 mod watch;
 
 use std::{
-    sync::{Arc, OnceLock},
+    sync::Arc,
     thread::JoinHandle,
     time::{Duration, Instant},
 };
@@ -76,14 +74,14 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     config::Config,
     error::Fatal,
-    machine::{self, StateMachine},
+    lifecycle, machine,
     metrics::Metrics,
     net::{
         listener::{self, Sockets},
         tls::{self, Acceptor},
     },
-    proto::Identity,
-    raftlog::{self, Recovered, Watermark},
+    proto::Members,
+    raftlog::{Recovered, Watermark},
     replica::Event,
     storage::rocks::RocksEngine,
     transport::{PeerClient, PeerService, ServerOptions, Timing, server},
@@ -106,10 +104,12 @@ pub use watch::control::{WatchControl, WatchNotices};
 use closing::StreamShutdown;
 use data_dir::DataDir;
 use handle::{NodeState, Phase};
-use lineage::Lineage;
-use markers::Marker;
 use service::Service;
-use start::founder::Founder;
+use start::{
+    disk::Disk,
+    driver::Driver,
+    surveys::{FIRST_TIMEOUT, Surveyor},
+};
 use tokens::Tokens;
 
 /// Maximum time that a shutdown waits for the leadership transfer.
@@ -142,14 +142,9 @@ pub(crate) struct Parts {
     raft: RocksEngine,
     metrics: Metrics,
     logger: Logger,
-    founder: Arc<Founder>,
-    /// Present with etcd's command line.
-    lineage: Option<Arc<Lineage>>,
+    lifecycle: Arc<Driver>,
     /// Accepts the connections of peers, with or without TLS.
     acceptor: Acceptor,
-    /// URL at which the other members reach this one. Set once this member listens.
-    own_url: OnceLock<String>,
-    removed: Arc<dyn Fn() + Send + Sync>,
     /// Stops the raft task, and after it the threads.
     stop: CancellationToken,
     /// Ends the network tasks.
@@ -184,10 +179,8 @@ impl Node {
         data_dir.sweep(recovered.live_state.as_deref())?;
         slog::info!(logger, "Starting with RocksDB persistent storage";
             "data" => config.node_dir().display().to_string());
-        let incarnation = incarnation(&raft, &recovered)?;
 
         let (fatal_sender, fatal) = mpsc::unbounded_channel();
-        let (removed_sender, removed) = observed::channel(false);
         let forming = Phase::Forming("this node is starting".to_owned());
         let connect_timeout = config.election_timeout.max(Duration::from_millis(500));
         let handle = Handle {
@@ -207,7 +200,14 @@ impl Node {
                 forwarder: Mutex::default(),
             }),
         };
-        let founder = Founder::new(&config, raft.clone(), incarnation, &recovered)?;
+        let disk = Disk {
+            dir: config.node_dir(),
+            data_dir: data_dir.clone(),
+            raft: raft.clone(),
+            opened: None,
+        };
+        let lifecycle = Driver::new(&config, disk, recovered, handle.clone(), logger.clone())?;
+        let removed = lifecycle.removed.subscribe();
         let parts = Arc::new(Parts {
             handle: handle.clone(),
             clients: clients.clone(),
@@ -217,19 +217,14 @@ impl Node {
             raft,
             metrics,
             logger,
-            founder: Arc::new(founder),
-            lineage: config.etcd_member.as_ref().map(|own| Arc::new(Lineage::new(own.dir.clone()))),
+            lifecycle: Arc::new(lifecycle),
             acceptor,
-            own_url: OnceLock::new(),
-            removed: Arc::new(move || {
-                removed_sender.send_replace(true);
-            }),
             stop: CancellationToken::new(),
             cancel: CancellationToken::new(),
             threads: Mutex::default(),
             config,
         });
-        parts.clone().begin(recovered).await?;
+        parts.clone().begin().await?;
         Ok(Self { handle, parts, fatal, removed })
     }
 
@@ -246,7 +241,10 @@ impl Node {
         tokio::select! {
             biased;
             Some(fatal) = self.fatal.recv() => Err(fatal),
-            _ = self.removed.wait_for(|removed| *removed) => self.parts.note_removal(),
+            _ = self.removed.wait_for(|removed| *removed) => {
+                self.parts.log_removal();
+                Ok(())
+            }
         }
     }
 
@@ -286,89 +284,51 @@ impl Node {
 }
 
 impl Parts {
-    /// Continues from the stored state: as a member, or by forming or joining a cluster first. If
-    /// the host name of this member has no address yet, a task waits for it after this returns.
-    async fn begin(self: Arc<Self>, recovered: Recovered) -> Result<(), Fatal> {
-        if let Some(own) = &self.config.etcd_member
-            && Marker::REMOVED.read(&own.dir)?.is_some()
-        {
-            (self.removed)();
+    /// Listens for peers, and lets the lifecycle decide the rest. If the host name of this member
+    /// has no address yet, a task waits for it after this returns.
+    async fn begin(self: Arc<Self>) -> Result<(), Fatal> {
+        if self.lifecycle.handle(lifecycle::Event::Started)?.contains(&lifecycle::Effect::Leave) {
             return Ok(());
         }
-        let recovered = self.force_new_cluster(recovered).await?;
-        let (urls, stored) = match recovered.identity {
-            Some(identity) => {
-                let stored = self.open_state(&identity, &recovered)?;
-                if self.config.etcd_member.is_some()
-                    && stored.members().removed_ids.contains(&identity.member_id)
-                {
-                    (self.removed)();
-                    return Ok(());
-                }
-                self.check_with_peers(identity, &recovered, &stored).await?;
-                let url = self.own_url(&identity, &stored).await;
-                (self.own_urls(url, &stored.members()), Some((identity, stored)))
-            }
+        let stored = self.lifecycle.summary();
+        let urls = match &stored {
+            Some(stored) => self.own_urls(self.own_url(stored).await, &stored.members),
             None => {
-                match &self.config.etcd_member {
-                    None => self.config.check_first_start()?,
-                    Some(own) if own.founders.is_some() || self.config.join => {}
-                    Some(own) => {
-                        let dir = own.dir.display();
-                        return Err(Fatal::corrupt(format!("the member in {dir} has no cluster")));
-                    }
-                }
-                (vec![self.config.peer_url().to_owned()], None)
+                self.check_first_start()?;
+                vec![self.config.peer_url().to_owned()]
             }
         };
-        if let Some(listening) = self.try_listen(&urls).await? {
-            return self.take_part(listening, recovered, stored);
+        let members = stored.map(|stored| stored.members);
+        let listening = self.try_listen(&urls).await?;
+        let surveyor = Surveyor { parts: Arc::clone(&self) };
+        let is_listening = listening.is_some();
+        if let Some((sockets, url)) = listening {
+            self.serve_peers(sockets, &url, members.as_deref())?;
+            // A member with data normally runs when its start returns.
+            if members.is_some() {
+                surveyor.survey(FIRST_TIMEOUT).await?;
+            }
         }
         let parts = Arc::clone(&self);
         self.spawn_start(async move {
-            let listening = parts.listen_when_named(&urls).await?;
-            parts.take_part(listening, recovered, stored)
+            if !is_listening {
+                let (sockets, url) = parts.listen_when_named(&urls).await?;
+                parts.serve_peers(sockets, &url, members.as_deref())?;
+            }
+            surveyor.keep_surveying().await
         });
         Ok(())
     }
 
-    /// Starts serving peers, then runs as a member or forms the cluster.
-    fn take_part(
-        self: &Arc<Self>,
-        (sockets, url): (Sockets, String),
-        recovered: Recovered,
-        stored: Option<(Identity, StateMachine<RocksEngine>)>,
-    ) -> Result<(), Fatal> {
-        let members = stored.as_ref().map(|(_, machine)| machine.members());
-        // Before the listener starts, so that no empty founder overlooks imported data.
-        if let Some(members) = &members
-            && !members.origin.is_empty()
-            && recovered.last == raftlog::FOUNDING_POSITION
-        {
-            self.founder.announce((**members).clone());
-        }
-        let known = members.and_then(|members| {
-            machine::member(&members, self.config.id).map(|member| member.peer_url.clone())
-        });
-        self.choose_tls(&url, known.as_ref().unwrap_or(&url))?;
-        self.serve_peers(sockets, &url)?;
-        let parts = Arc::clone(self);
-        match stored {
-            // Imported data have not been compared with those of the other founders yet.
-            Some((identity, machine))
-                if recovered.last == raftlog::FOUNDING_POSITION
-                    && !machine.members().origin.is_empty() =>
-            {
-                self.spawn_start(async move {
-                    let founders = machine.members();
-                    parts.await_majority(&founders).await?;
-                    parts.run(identity, recovered, machine)
-                })
+    /// Refuses flags with which a member without data cannot start.
+    fn check_first_start(&self) -> Result<(), Fatal> {
+        match &self.config.etcd_member {
+            None => self.config.check_first_start(),
+            Some(own) if own.founders.is_some() || self.config.join => Ok(()),
+            Some(own) => {
+                Err(Fatal::corrupt(format!("the member in {} has no cluster", own.dir.display())))
             }
-            Some((identity, machine)) => return self.run(identity, recovered, machine),
-            None => self.spawn_start(async move { parts.form().await }),
         }
-        Ok(())
     }
 
     /// Continues the start in a task. Until it ends, the API reports what the start waits for.
@@ -385,17 +345,22 @@ impl Parts {
     }
 
     /// Starts the peer listener. The other members reach this one at `url`.
-    fn serve_peers(&self, sockets: Sockets, url: &str) -> Result<(), Fatal> {
+    fn serve_peers(
+        &self,
+        sockets: Sockets,
+        url: &str,
+        members: Option<&Members>,
+    ) -> Result<(), Fatal> {
+        let own = members.and_then(|members| machine::member(members, self.config.id));
+        self.choose_tls(url, own.map_or(url, |own| &own.peer_url))?;
         self.warn_of_loopback(&sockets, url);
-        let _first_counts = self.own_url.set(url.to_owned());
+        let _first_counts = self.lifecycle.own_url.set(url.to_owned());
         let timing = self.timing();
         let service: Arc<dyn PeerService> = Arc::new(Service {
             handle: self.handle.clone(),
             data_dir: self.data_dir.clone(),
-            founder: Arc::clone(&self.founder),
-            lineage: self.lineage.clone(),
+            lifecycle: Arc::clone(&self.lifecycle),
             metrics: self.metrics.clone(),
-            on_dismissed: self.on_dismissed(),
         });
         let options = ServerOptions {
             timing,
@@ -439,14 +404,4 @@ fn check_identity(config: &Config, recovered: &Recovered) -> Result<(), Fatal> {
         )),
         _ => Ok(()),
     }
-}
-
-/// Returns this member's incarnation, a random number stored at its very first start.
-fn incarnation(raft: &RocksEngine, recovered: &Recovered) -> Result<u64, Fatal> {
-    if let Some(incarnation) = recovered.incarnation {
-        return Ok(incarnation);
-    }
-    let incarnation = rand::random_range(1..u64::MAX);
-    raftlog::store_incarnation(raft, incarnation)?;
-    Ok(incarnation)
 }

@@ -22,14 +22,14 @@ use super::{
     log_thread::LogThread,
     raft_task::{RaftTask, SnapshotSender},
     snapshot_thread::SnapshotThread,
-    start::passwords::propose_own_hashes,
+    start::{disk::Opened, passwords::propose_own_hashes},
     waiters::Waiters,
     watch::{control::WatchStreams, feed::WatchFeed, pump::ticks_of},
 };
 use crate::{
     config::HEARTBEAT_TICKS,
     error::Fatal,
-    lease,
+    lease, lifecycle,
     machine::{self, StateMachine, View},
     proto::Identity,
     raftlog::{LogWriter, Persist, RaftLog, Recovered, Watermark},
@@ -43,39 +43,17 @@ use crate::{
 type Threads = (LogThread, ApplyThread, SnapshotThread, RaftTask, CheckThread);
 
 impl Parts {
-    /// Opens the live state database of this member.
-    pub(super) fn open_state(
-        &self,
-        identity: &Identity,
-        recovered: &Recovered,
-    ) -> Result<StateMachine<RocksEngine>, Fatal> {
-        let live = recovered.live_state.as_deref().ok_or_else(|| {
-            Fatal::corrupt("the raft database does not name the current state directory")
-        })?;
-        let machine = StateMachine::open(self.data_dir.open_state(live)?)?;
-        let members = machine.members();
-        if members.cluster_id != 0 && members.cluster_id != identity.cluster_id {
-            return Err(Fatal::corrupt(format!(
-                "the state directory {live} belongs to cluster {}, but the raft database to \
-                 cluster {}",
-                members.cluster_id, identity.cluster_id
-            )));
-        }
-        Ok(machine)
-    }
-
     /// Starts the threads and tasks. From here on, this member takes part in the cluster.
-    pub(super) fn run(
-        self: &Arc<Self>,
-        identity: Identity,
-        recovered: Recovered,
-        machine: StateMachine<RocksEngine>,
-    ) -> Result<(), Fatal> {
+    pub(super) fn run(self: &Arc<Self>, opened: Opened) -> Result<(), Fatal> {
+        let Opened { identity, recovered, machine } = opened;
         let dir = self.config.node_dir();
         let recovered = propose_own_hashes(&dir, &self.raft, recovered, &machine)?;
         let (inbox, mailbox) = transport::inbox::channel();
-        let directory =
-            self.guarded(directory(identity, &recovered, &machine, self.own_url.get()))?;
+        let directory = directory(identity, &recovered, &machine, self.lifecycle.own_url.get());
+        self.lifecycle.ask(|lifecycle| {
+            inbox.suspend(lifecycle.doubt());
+            directory.set_lineage(lifecycle.lineage().to_string());
+        });
         let (databases, applied) = self.databases(&machine);
         let (newest, leases, nonce) = (Newest::default(), LeaseFeed::default(), rand::random());
         let (lease_sender, lease_questions) = tokio::sync::mpsc::channel(lease::MAX_WAITING);
@@ -118,7 +96,7 @@ impl Parts {
             waiters: waiters.clone(),
             leases: leases.clone(),
             metrics: self.metrics.clone(),
-            removed: Arc::clone(&self.removed),
+            removed: self.on_removed(),
         };
         let running = Running {
             identity,
@@ -138,16 +116,6 @@ impl Parts {
         };
         let threads = (log_thread, apply_thread, snapshot_thread, raft_task, check.thread);
         self.start_all(threads, running, leases, lease_questions, check.checking)
-    }
-
-    /// Gives the directory this member's lineage, and starts watching for another founding.
-    fn guarded(self: &Arc<Self>, directory: Directory) -> Result<Directory, Fatal> {
-        if let Some(lineage) = &self.lineage {
-            directory.set_lineage(lineage.load(directory.identity(), &directory.applied())?);
-            let (parts, directory) = (Arc::clone(self), directory.clone());
-            self.spawn_start(async move { parts.watch_founding(directory).await });
-        }
-        Ok(directory)
     }
 
     /// Starts the threads, lets requests in, and then starts the background tasks.
@@ -266,13 +234,19 @@ impl Parts {
         Ok((feed, watching))
     }
 
+    fn on_removed(&self) -> Arc<dyn Fn() + Send + Sync> {
+        let lifecycle = Arc::clone(&self.lifecycle);
+        Arc::new(move || lifecycle.notify(lifecycle::Event::Removed))
+    }
+
     fn outboxes(&self, directory: &Directory, inbox: &Inbox) -> Outboxes {
+        let lifecycle = Arc::clone(&self.lifecycle);
         Outboxes::start(
             directory.clone(),
             inbox.clone(),
             self.client.clone(),
             self.timing(),
-            self.on_dismissed(),
+            Arc::new(move |why| lifecycle.dismissed(why)),
             self.cancel.clone(),
             self.logger.clone(),
         )

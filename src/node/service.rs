@@ -8,29 +8,26 @@ use raft::eraftpb::Message;
 use super::{
     data_dir::DataDir,
     handle::{Handle, Phase},
-    lineage::Lineage,
-    start::founder::Founder,
+    start::driver::Driver,
 };
 use crate::{
     error::Rejected,
+    lifecycle::{Event, Lifecycle, Lineage},
     machine,
     metrics::Metrics,
     proto::{
         BindIncarnation, ForwardRequest, ForwardResponse, FoundingHello, FoundingRecord,
         JoinRequest, JoinResponse, Members, Progress, command::Op, join_response::Refusal, outcome,
     },
-    transport::{Directory, Dismissal, Joined, OnDismissed, PeerService},
+    transport::{Directory, Dismissal, Joined, PeerService},
 };
 
 /// Implementation of the peer service.
 pub(super) struct Service {
     pub handle: Handle,
     pub data_dir: DataDir,
-    /// Answers peers while this member belongs to no cluster yet.
-    pub founder: Arc<Founder>,
-    pub lineage: Option<Arc<Lineage>>,
+    pub lifecycle: Arc<Driver>,
     pub metrics: Metrics,
-    pub on_dismissed: OnDismissed,
 }
 
 impl PeerService for Service {
@@ -44,25 +41,21 @@ impl PeerService for Service {
     }
 
     fn hello(&self) -> FoundingHello {
-        let mut hello = self.founder.hello();
-        if let Some(joined) = self.joined() {
-            hello.cluster_id = joined.directory.identity().cluster_id;
-            hello.applied_index = self.handle.status().applied_index;
-            hello.members = Some(self.complete(&joined.directory.applied()));
-        }
-        hello
+        self.lifecycle.ask(Lifecycle::hello)
     }
 
-    fn admits_lineage(&self, theirs: &str, is_member: bool, directory: &Directory) -> bool {
-        let Some(lineage) = &self.lineage else { return true };
-        lineage.admit(theirs, is_member, directory).unwrap_or_else(|fatal| {
-            self.handle.fail(fatal);
-            false
-        })
+    fn called(&self, cluster_id: u64, url: String) {
+        self.lifecycle.notify(Event::Called(cluster_id, url));
+    }
+
+    fn admits_lineage(&self, theirs: &str, is_member: bool, _: &Directory) -> bool {
+        let Some(theirs) = Lineage::parse(theirs) else { return false };
+        let decided = self.lifecycle.decide(|it, effects| it.admit(&theirs, is_member, effects));
+        self.handle.report(decided).is_some_and(|(is_admitted, _)| is_admitted)
     }
 
     fn founders(&self) -> FoundingRecord {
-        self.founder.list()
+        self.lifecycle.ask(Lifecycle::list)
     }
 
     fn report(&self) -> Option<String> {
@@ -74,14 +67,8 @@ impl PeerService for Service {
     }
 
     fn decline(&self, record: &FoundingRecord) -> bool {
-        if let Some(joined) = self.joined() {
-            let is_own = joined.directory.identity().cluster_id == machine::cluster_id(record);
-            return !is_own && self.founder.declines_as_member(record);
-        }
-        self.founder.decline(record).unwrap_or_else(|fatal| {
-            self.handle.fail(fatal);
-            false
-        })
+        let decided = self.lifecycle.decide(|it, effects| it.decline(record, effects));
+        self.handle.report(decided).is_some_and(|(has_declined, _)| has_declined)
     }
 
     fn forward(&self, from: u64, request: ForwardRequest) -> BoxFuture<'_, ForwardResponse> {
@@ -124,16 +111,11 @@ impl PeerService for Service {
     }
 
     fn dismissed(&self, why: Dismissal) {
-        (self.on_dismissed)(why);
+        self.lifecycle.dismissed(why);
     }
 }
 
 impl Service {
-    /// Returns the members with every incarnation that this member knows.
-    fn complete(&self, members: &Members) -> Members {
-        self.lineage.as_ref().map_or_else(|| members.clone(), |lineage| lineage.complete(members))
-    }
-
     /// Binds the incarnation of a new member to its id with a committed command.
     async fn bind(&self, request: JoinRequest) -> Result<Members, Refusal> {
         let JoinRequest { member_id: id, incarnation } = request;
@@ -141,7 +123,8 @@ impl Service {
         if members.removed_ids.contains(&id) {
             return Err(Refusal::Removed);
         }
-        let bound = machine::member(&self.complete(&members), id).map(|member| member.incarnation);
+        let known = self.lifecycle.ask(|lifecycle| lifecycle.lineage().complete(&members));
+        let bound = machine::member(&known, id).map(|member| member.incarnation);
         match bound {
             Some(present) if present == incarnation && incarnation != 0 => {
                 return Ok((*members).clone());

@@ -1,5 +1,5 @@
-//! Background tasks of a member: announcing its client URL, asking peers for newer member lists,
-//! auto-compaction, the storage quota, and freeing disk space.
+//! Background tasks of a member: announcing its client URL, auto-compaction, the storage quota, and
+//! freeing disk space.
 
 mod compaction;
 mod measuring;
@@ -12,9 +12,10 @@ use tokio::time::sleep;
 
 use super::{Parts, handle::Running};
 use crate::{
-    machine::{self, StateMachine},
-    proto::{FoundingHello, Identity, Members},
-    storage::{Engine as _, rocks::RocksEngine},
+    lifecycle::Replicated,
+    machine,
+    proto::{FoundingHello, Members},
+    storage::Engine as _,
 };
 
 /// Pause between attempts of a background task.
@@ -51,7 +52,6 @@ impl Parts {
         tokio::spawn(async move {
             let kept_up = async {
                 tokio::join!(
-                    parts.ask_while_leaderless(&running),
                     parts.compact_by_itself(),
                     parts.forget(&running),
                     parts.probe_peers(&running),
@@ -121,37 +121,6 @@ impl Parts {
         slog::info!(self.logger, "ready to serve client requests");
     }
 
-    /// Asks all known peers for their members while no leader is known. A member that lags behind
-    /// may lack the URL of the present leader, and others may lack its own.
-    async fn ask_while_leaderless(&self, running: &Running) {
-        let time_limit = 2 * self.config.election_timeout;
-        let mut role = running.role.clone();
-        loop {
-            if role.wait_for(|role| role.leader_id == 0).await.is_err() {
-                return;
-            }
-            let found = role.wait_for(|role| role.leader_id != 0);
-            if tokio::time::timeout(time_limit, found).await.is_ok() {
-                continue;
-            }
-            let known = running.directory.peers();
-            let listed = self.config.cluster.iter().map(|entry| (entry.id, entry.url.clone()));
-            for hello in self.ask_all(known.into_iter().chain(listed)).await {
-                if hello.cluster_id == running.identity.cluster_id {
-                    self.learn(running, &hello);
-                }
-            }
-        }
-    }
-
-    fn learn(&self, running: &Running, hello: &FoundingHello) {
-        let Some(members) = &hello.members else { return };
-        if members.removed_ids.contains(&self.config.id) {
-            (self.removed)();
-        }
-        running.directory.learn_from_peer(members.clone());
-    }
-
     async fn ask_all(&self, peers: impl Iterator<Item = (u64, String)>) -> Vec<FoundingHello> {
         let client = &self.client;
         let own = self.config.id;
@@ -163,15 +132,14 @@ impl Parts {
 
     /// Returns the URL at which this member listens: the stored one, unless peers know a newer one
     /// that was set while this member was away.
-    pub(super) async fn own_url(
-        &self,
-        identity: &Identity,
-        machine: &StateMachine<RocksEngine>,
-    ) -> String {
-        let members = machine.members();
+    pub(super) async fn own_url(&self, replicated: &Replicated) -> String {
+        let members = &replicated.members;
         let id = self.config.id;
-        let stored = machine::member(&members, id).map(|member| member.peer_url.clone());
-        let stored = stored.unwrap_or_else(|| self.config.peer_url().to_owned());
+        let stored = machine::member(members, id).map(|member| member.peer_url.clone());
+        let in_flags = Some(self.config.peer_url().to_owned()).filter(|url| !url.is_empty());
+        // A member that has just joined has no members yet, and may have no flags any more.
+        let joined_as = || self.lifecycle.ask(|lifecycle| lifecycle.contact_url(id));
+        let stored = stored.or(in_flags).or_else(joined_as).unwrap_or_default();
         let listed = members.members.iter().map(|m| (m.id, m.peer_url.clone()));
         let peers: BTreeSet<_> = listed.chain(self.stored_reached_urls()).collect();
         let asked = tokio::time::timeout(OWN_URL_TIMEOUT, self.ask_all(peers.into_iter()));
@@ -179,8 +147,8 @@ impl Parts {
             .await
             .unwrap_or_default()
             .into_iter()
-            .filter(|hello| hello.cluster_id == identity.cluster_id)
-            .filter(|hello| hello.applied_index > machine.position().index)
+            .filter(|hello| hello.cluster_id == replicated.cluster_id)
+            .filter(|hello| hello.applied_index > replicated.applied_index)
             .max_by_key(|hello| hello.applied_index);
         newest
             .and_then(|hello| hello.members)

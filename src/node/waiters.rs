@@ -98,6 +98,9 @@ impl Waiters {
         deadline: Instant,
         event: impl FnOnce(RequestId) -> Event,
     ) -> Answer {
+        if let Some(why) = inbox.suspension() {
+            return Answer::Rejected(Rejected::NotApplied(why));
+        }
         let mut waiting = self.enter(id, Some(inbox));
         match inbox.request(event(id)) {
             Ok(()) => {}

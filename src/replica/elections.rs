@@ -26,6 +26,10 @@ impl<E: Engine> Replica<E> {
         self.settle_transfers(effects);
         self.write_news(effects);
         self.leave_lead_to_the_able();
+        if self.is_suspended && self.node.raft.leader_id != 0 && self.persisting.is_idle() {
+            // Clients and alerts then see no leader, even if this member is the only voter.
+            self.node.raft.become_follower(self.node.raft.term, raft::INVALID_ID);
+        }
         if !self.leads() && !self.may_campaign() {
             return;
         }
@@ -47,9 +51,9 @@ impl<E: Engine> Replica<E> {
         }
     }
 
-    /// Returns whether raft can start an election now without a panic.
+    /// Returns whether this member may start an election now, and raft can without a panic.
     pub(super) fn may_campaign(&self) -> bool {
-        if self.is_restoring() {
+        if self.is_suspended || self.is_restoring() {
             return false;
         }
         // A sole voter wins its election at once. Raft forbids that while entries of its previous

@@ -70,6 +70,8 @@ pub enum Event {
     /// Hand leadership over, if this member leads: the process is stopping.
     /// From now on proposals are refused.
     StepDown,
+    /// Whether this member doubts its data. Meanwhile it neither leads nor campaigns.
+    Suspend(bool),
 }
 
 /// The state machine now holds this snapshot.

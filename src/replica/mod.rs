@@ -176,6 +176,7 @@ pub struct Replica<E: Engine> {
     /// Role last reported to the runtime.
     told: Role,
     stopping: bool,
+    is_suspended: bool,
     removed: bool,
 }
 
@@ -225,6 +226,7 @@ impl<E: Engine> Replica<E> {
             election_timeout: (0, u64::MAX, StateRole::Follower),
             told,
             stopping: false,
+            is_suspended: false,
             removed: false,
             options,
             node,
@@ -268,6 +270,7 @@ impl<E: Engine> Replica<E> {
             Event::Unreachable(id) => self.node.report_unreachable(id),
             Event::Speaks { member, newest } => self.membership.peer_versions.heard(member, newest),
             Event::Announce => self.announce(),
+            Event::Suspend(is_suspended) => self.is_suspended = is_suspended,
             Event::StepDown => {
                 self.stopping = true;
                 self.hand_over("this member is stopping");

@@ -11,7 +11,10 @@ use bytes::{Bytes, BytesMut};
 use prost::Message as _;
 use reqwest::{Client, RequestBuilder, Response, redirect, retry};
 
-use super::headers::{self, CLUSTER};
+use super::{
+    directory::Directory,
+    headers::{self, CLUSTER},
+};
 use crate::{
     error::Fatal,
     net::{dialer::Dialer, tls},
@@ -143,6 +146,16 @@ impl PeerClient {
     pub async fn hello(&self, url: &str) -> Result<FoundingHello, CallError> {
         let request = self.http.get(format!("{url}/raft/founding")).timeout(QUESTION_TIMEOUT);
         answer(request, None).await
+    }
+
+    /// Like [`hello`](Self::hello), and tells the peer this member's cluster and URL.
+    ///
+    /// # Errors
+    /// As [`hello`](Self::hello).
+    pub async fn hello_from(&self, url: &str, own: &Directory) -> Result<FoundingHello, CallError> {
+        let request = self.http.get(format!("{url}/raft/founding")).timeout(QUESTION_TIMEOUT);
+        let request = request.header(CLUSTER, own.identity().cluster_id);
+        answer(headers::with_url(request, own.own_url()), None).await
     }
 
     /// Returns the peer's `--cluster` list.

@@ -145,6 +145,11 @@ impl Directory {
         self.shared.word.lock().0
     }
 
+    /// Returns the known durable states of the peers.
+    pub fn peer_states(&self) -> Arc<PeerStates> {
+        Arc::clone(&self.shared.word.lock().1)
+    }
+
     /// Returns the durable state that the member `from` is known to have had, if `present` is an
     /// older copy of it.
     pub fn outdated(&self, from: u64, present: &DurableState) -> Option<DurableState> {

@@ -23,7 +23,7 @@ const INCARNATION: &str = "x-metastore-incarnation";
 const TO: &str = "x-metastore-to";
 /// Peer URL of the sender, as far as the sender knows it. Optional.
 const URL: &str = "x-metastore-url";
-/// Incarnations that the sender of a stream has heard of. Only with etcd's command line.
+/// Incarnations that the sender of a stream has heard of.
 pub(super) const LINEAGE: &str = "x-metastore-lineage";
 
 /// Durable state of the sender: term, vote, and index and term of the last entry. On a refusal
@@ -97,23 +97,22 @@ pub(super) struct Caller {
 impl Caller {
     /// Parses the headers. The error names the missing or malformed one.
     pub(super) fn parse(headers: &HeaderMap) -> Result<Self, String> {
-        let url = headers
-            .get(URL)
-            .and_then(|value| value.to_str().ok())
-            .filter(|url| url.len() <= MAX_URL_BYTES)
-            .filter(|url| {
-                matches!(url.split_once("://"), Some(("http" | "https" | "unix" | "unixs", _)))
-            })
-            .map(str::to_owned);
         Ok(Self {
             cluster_id: number(headers, CLUSTER)?,
             from: number(headers, FROM)?,
             incarnation: number(headers, INCARNATION)?,
             to: number(headers, TO)?,
-            url,
+            url: url(headers),
             durable_state: durable_state(headers)?,
         })
     }
+}
+
+/// Returns the sender's peer URL, if the headers have one.
+pub(super) fn url(headers: &HeaderMap) -> Option<String> {
+    let url = headers.get(URL)?.to_str().ok().filter(|url| url.len() <= MAX_URL_BYTES)?;
+    let (scheme, _) = url.split_once("://")?;
+    matches!(scheme, "http" | "https" | "unix" | "unixs").then(|| url.to_owned())
 }
 
 /// Returns the durable state from the headers, if there is one.

@@ -14,6 +14,7 @@ use std::{
     },
 };
 
+use parking_lot::RwLock;
 use prost::Message as _;
 use protobuf::Message as _;
 use raft::eraftpb::Message;
@@ -92,6 +93,8 @@ struct Queues {
     peer_bytes: AtomicUsize,
     requests: AtomicUsize,
     request_bytes: AtomicUsize,
+    /// Reason why nothing from outside may reach raft. Held for one copy.
+    suspension: RwLock<Option<String>>,
 }
 
 /// Creates a queue and returns its two ends.
@@ -102,11 +105,25 @@ pub fn channel() -> (Inbox, Mailbox) {
 }
 
 impl Inbox {
+    /// Cuts raft off from peers and clients for this reason, or ends that with `None`.
+    pub fn suspend(&self, why: Option<&str>) {
+        let mut suspension = self.waiting.suspension.write();
+        if suspension.is_some() != why.is_some() {
+            self.internal(Event::Suspend(why.is_some()));
+        }
+        *suspension = why.map(str::to_owned);
+    }
+
+    /// Returns the reason why this member takes no messages and no requests, if there is one.
+    pub fn suspension(&self) -> Option<String> {
+        self.waiting.suspension.read().clone()
+    }
+
     /// Queues a message from a peer. Returns false if the message was refused, because more than
-    /// [`MAX_PEER_BYTES`] would be queued or because the raft task has ended.
+    /// [`MAX_PEER_BYTES`] would be queued, during a suspension, or because the raft task has ended.
     pub fn message(&self, message: Message) -> bool {
         let bytes = message.compute_size() as usize + MESSAGE_OVERHEAD_BYTES;
-        if !take(&self.waiting.peer_bytes, bytes, MAX_PEER_BYTES) {
+        if self.suspension().is_some() || !take(&self.waiting.peer_bytes, bytes, MAX_PEER_BYTES) {
             return false;
         }
         self.put(Event::Message(Box::new(message)), Charge::Peer(bytes)).is_ok()

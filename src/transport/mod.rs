@@ -69,6 +69,9 @@ pub trait PeerService: Send + Sync + 'static {
         FoundingRecord::default()
     }
 
+    /// Takes note of a caller's cluster and URL. The caller need not be a known member.
+    fn called(&self, _cluster_id: u64, _url: String) {}
+
     /// Returns whether the incarnations that a sender has heard of fit those known here. Stores them
     /// if the sender is a member.
     fn admits_lineage(&self, _theirs: &str, _is_member: bool, _directory: &Directory) -> bool {

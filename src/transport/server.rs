@@ -162,7 +162,13 @@ async fn introduce(State(server): ServerState, request: Request, next: Next) -> 
         return Refusal::new(StatusCode::FORBIDDEN, why).into_response();
     }
     let mut response = match headers::speaks(request.headers()) {
-        Ok(_) => next.run(request).await,
+        Ok(_) => {
+            let cluster_id = headers::number(request.headers(), CLUSTER).ok();
+            if let Some((cluster_id, url)) = cluster_id.zip(headers::url(request.headers())) {
+                server.service.called(cluster_id, url);
+            }
+            next.run(request).await
+        }
         Err(incompatible_peers) => {
             if server.incompatible_peers.pass() {
                 let from = headers::number(request.headers(), headers::FROM).unwrap_or_default();
@@ -325,6 +331,10 @@ impl Server {
             let why = "this member does not belong to a cluster yet";
             return Err(Refusal::new(StatusCode::SERVICE_UNAVAILABLE, why));
         };
+        if joined.inbox.suspension().is_some() {
+            let why = "this member doubts its data; its log says why";
+            return Err(Refusal::new(StatusCode::SERVICE_UNAVAILABLE, why));
+        }
         let checked = self.check(headers, &joined.directory);
         checked.map(|caller| (caller, joined.clone())).map_err(|refusal| {
             if self.refusals.pass() {
@@ -368,7 +378,7 @@ impl Server {
         if let Some(theirs) = headers.get(headers::LINEAGE).and_then(|value| value.to_str().ok())
             && !self.service.admits_lineage(theirs, verdict == Verdict::Known, directory)
         {
-            return forbidden("the cluster was founded twice: keep the data of both".to_owned());
+            return forbidden("the two have different logs: keep the data of both".to_owned());
         }
         match verdict {
             Verdict::Known => {}
@@ -486,6 +496,10 @@ impl Server {
                     None => return Ok(()),
                 },
                 _ = heartbeat.tick() => {
+                    // A peer without a stream surveys, and so finds the cause of the suspension.
+                    if joined.inbox.suspension().is_some() {
+                        return Ok(());
+                    }
                     // If the last byte is still unread, another one adds no information.
                     let _full = alive.try_send(());
                 }

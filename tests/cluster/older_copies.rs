@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use reqwest::Method;
+
 use crate::{
     durability::copy_dir,
     process::{Cluster, eventually},
@@ -52,9 +54,6 @@ async fn member_with_an_older_copy_of_its_data_is_refused_with_a_remedy() {
     // The other members continue to serve.
     cluster.http(others[0]).put("meanwhile", "1").await;
     assert_eq!(cluster.http(others[1]).get("meanwhile").await.as_deref(), Some("1"));
-    let refusal = "comes back with an older copy of its data";
-    let refused = others.iter().filter(|id| cluster.node(**id).log().contains(refusal));
-    assert!(refused.count() > 0, "no log says who was refused");
 
     // Follows the advice in the error message.
     cluster.http(others[0]).remove_member(follower).await;
@@ -99,6 +98,29 @@ async fn peers_remember_after_a_restart_which_entries_a_member_has_persisted() {
     assert_refused(&mut cluster, follower).await;
     cluster.http(others[0]).put("meanwhile", "1").await;
     cluster.assert_same_state().await;
+}
+
+#[tokio::test]
+async fn older_copy_waits_in_doubt_if_the_others_have_no_quorum() {
+    let mut cluster = Cluster::start(2).await;
+    cluster.http(1).put("key", "value").await;
+    cluster.assert_same_state().await;
+    back_up(&mut cluster, &[2]).await;
+    cluster.node_mut(2).start().await;
+    cluster.lead(1).await;
+    cluster.http(1).put("key", "after the copy").await;
+    cluster.node_mut(2).kill();
+    put_back(&mut cluster, 2);
+    cluster.node_mut(2).spawn();
+    let doubt = eventually("a doubt", async || {
+        let status = cluster.http(2).try_status().await.filter(|it| it["role"] != "forming")?;
+        status["doubt"].as_str().map(str::to_owned)
+    })
+    .await;
+    assert!(doubt.contains("is an older copy"), "{doubt}");
+    assert_eq!(cluster.http(2).readyz().await, Some(503));
+    let stale = cluster.http(2).expect(200, Method::GET, "/key?consistency=stale", "").await;
+    assert_eq!(stale.text(), "value");
 }
 
 /// After this, no member remembers the lost entries, and none is refused for them.

@@ -132,7 +132,8 @@ async fn a_forced_cluster_keeps_the_last_write_and_dismisses_former_members() {
     let _forced = site.serve(0, &[]).await;
     assert_eq!(site.members(0).await.len(), 1);
     assert_eq!(site.endpoint(0).get("key").await.as_deref(), Some("last"));
-    site.ends(1, site.start(1, &[]), 0, REMOVED).await;
+    let _former = site.start(1, &[]);
+    site.logged(1, "that another member has made with --force-new-cluster").await;
 }
 
 #[tokio::test]

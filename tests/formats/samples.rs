@@ -331,6 +331,7 @@ fn calls() -> Vec<Sample> {
         cluster_id: 7,
         members: Some(members()),
         applied_index: 500,
+        ..FoundingHello::default()
     };
     let joined = JoinResponse {
         refusal: join_response::Refusal::UnknownMember.into(),

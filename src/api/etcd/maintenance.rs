@@ -98,6 +98,7 @@ impl Maintenance for Etcd {
         if status.leader_id == 0 {
             errors.push(Error::NoLeader.text().to_owned());
         }
+        errors.extend(status.doubt.clone());
         // Earlier releases of etcd end the text with a space, and 3.7 does not.
         let end = if self.is_started_as_etcd() { "" } else { " " };
         errors.extend(self.handle().alarms().alarms.iter().map(|alarm| {

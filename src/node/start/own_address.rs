@@ -111,7 +111,8 @@ impl Parts {
     /// with restored data, returns the URL at the founding of the cluster.
     fn remembered_url(&self) -> Option<String> {
         let noted = fs::read_to_string(self.data_dir.listed_url()).ok();
-        noted.filter(|url| !url.is_empty()).or_else(|| self.founder.founding_url(self.config.id))
+        let founded_as = || self.lifecycle.ask(|lifecycle| lifecycle.founding_url(self.config.id));
+        noted.filter(|url| !url.is_empty()).or_else(founded_as)
     }
 
     /// Remembers the URL in the flags, so that it does not count as changed at the next start. Does
@@ -173,10 +174,11 @@ impl Parts {
             }
         }
         if let Some(what) = nameless {
-            self.warn_waiting(&format!(
+            let why = format!(
                 "waiting for this member's host name to resolve: {what}; --peer-host 0.0.0.0 \
                  listens without it"
-            ));
+            );
+            self.lifecycle.tell(&why, slog::Level::Warning);
             return Ok(None);
         }
         let what = elsewhere.unwrap_or_else(|| "this member has no peer URL".to_owned());

@@ -43,19 +43,23 @@ pub(super) fn find(listed: &Initial, config: &Config) -> Result<Initial, Fatal> 
 
 async fn ask(client: &PeerClient, listed: &Initial) -> Result<Initial, Fatal> {
     let others = listed.members.members.iter().filter(|member| member.id != listed.own.id);
-    let (mut failures, mut mismatch) = (Vec::new(), None);
+    let mut failures = Vec::new();
+    let mut mismatch = None;
+    let mut bound = None;
     for url in others.flat_map(Member::peer_urls) {
         let answer = client.hello(&url).await;
         match answer.map(|hello| hello.members.filter(|_| hello.cluster_id != 0)) {
             Ok(Some(members)) => match compare(listed, members) {
-                Ok(found) => return Ok(found),
+                Ok(found) if found.own.incarnation == 0 => return Ok(found),
+                // This start is a repeated one, or the answer is of a leftover or a lagging member.
+                Ok(found) => bound = bound.or(Some(found)),
                 Err(why) => mismatch = Some(format!("error validating peerURLs of {url}: {why}")),
             },
             Ok(None) => failures.push(format!("{url} belongs to no cluster yet")),
             Err(error) => failures.push(format!("{url}: {error}")),
         }
     }
-    Err(match mismatch {
+    bound.ok_or_else(|| match mismatch {
         Some(what) => Fatal::new(what, "run `etcdctl member add`, and use the variables it prints"),
         None => Fatal::new(
             format!("cannot fetch cluster info from peer urls [{}]", failures.join("; ")),
@@ -64,15 +68,16 @@ async fn ask(client: &PeerClient, listed: &Initial) -> Result<Initial, Fatal> {
     })
 }
 
-/// Checks that the flags list exactly the cluster's members, and finds this one among them.
+/// Finds this member among those of the cluster. Unlike in etcd, the others may differ from the
+/// flags, so that an interrupted start can be repeated after a change of the members.
 fn compare(listed: &Initial, members: Members) -> Result<Initial, String> {
-    if listed.members.members.len() != members.members.len() {
-        return Err("member count is unequal".to_owned());
+    match counterpart(&listed.own, &members).cloned() {
+        Ok(own) => Ok(Initial { own, members }),
+        Err(_) if listed.members.members.len() != members.members.len() => {
+            Err("member count is unequal".to_owned())
+        }
+        Err(why) => Err(why),
     }
-    for member in &listed.members.members {
-        counterpart(member, &members)?;
-    }
-    Ok(Initial { own: counterpart(&listed.own, &members)?.clone(), members })
 }
 
 /// Returns the cluster's member with the same peer URLs. Resolves host names only if it must.

@@ -1,4 +1,4 @@
-//! Bootstrap: the founders of a cluster agree on its first members before the first vote.
+//! Unanimous bootstrap: all founders of a cluster agree on its first members before the first vote.
 //!
 //! Every founder has drawn an incarnation (a random number) and stored it. Once a founder knows the
 //! incarnations of all others, and that their `--cluster` lists equal its own, it *prepares* the
@@ -32,7 +32,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
     config::ClusterEntry,
-    error::Fatal,
     machine,
     proto::{Founder, FoundingHello, FoundingRecord},
     raftlog::{Agreement, FOUNDING_POSITION},
@@ -42,8 +41,8 @@ use crate::{
 const MAX_DECLINED: usize = 1024;
 
 /// Agreements of this founder, and its knowledge of the others.
-#[derive(Debug)]
-pub(in crate::node) struct Bootstrap {
+#[derive(Debug, Clone)]
+pub(super) struct Bootstrap {
     id: u64,
     founders: Vec<ClusterEntry>,
     agreement: Agreement,
@@ -53,7 +52,7 @@ pub(in crate::node) struct Bootstrap {
 
 /// Report of another founder about itself.
 #[derive(Debug, Clone, Default)]
-pub(in crate::node) struct Heard {
+pub(super) struct Heard {
     pub hello: FoundingHello,
     /// Its `--cluster` list, if its version reports it.
     pub list: Option<FoundingRecord>,
@@ -61,7 +60,7 @@ pub(in crate::node) struct Heard {
 
 /// Next step of a founder.
 #[derive(Debug, Clone, PartialEq)]
-pub(in crate::node) enum Step {
+pub(super) enum Step {
     /// Keep asking the others. The text says what the founder waits for.
     Wait(String),
     /// Like `Wait`, but only an operator can solve the problem.
@@ -124,18 +123,9 @@ impl Bootstrap {
         listed.chain(agreed).filter(|(id, _)| *id != self.id).collect()
     }
 
-    /// Records the report of the member `id` at `url`.
-    ///
-    /// # Errors
-    /// When the report shows that this member's former data is gone.
-    pub fn hear(&mut self, id: u64, url: &str, heard: Heard) -> Result<(), Fatal> {
-        // A URL that only a former list names may belong to any cluster.
-        let is_listed = self.founders.iter().any(|entry| entry.id == id && entry.url == url);
-        if let Some(members) = heard.hello.members.as_ref().filter(|_| is_listed) {
-            check_not_bound(self.id, self.agreement.incarnation, members)?;
-        }
+    /// Records the report from a URL.
+    pub fn hear(&mut self, url: &str, heard: Heard) {
         self.heard.insert(url.to_owned(), heard);
-        Ok(())
     }
 
     /// Returns the next step that follows from the reports so far.
@@ -291,8 +281,8 @@ impl Bootstrap {
                          there under a new id"
                     ),
                     false => format!(
-                        "{what}, which has no majority and no data: empty its data directory and \
-                         start it again"
+                        "{what}, which has no majority and no data: move its data directory aside \
+                         and start it again"
                     ),
                 });
             }
@@ -358,45 +348,7 @@ impl Bootstrap {
         // one, if its version supports that.
         Some(format!(
             "member {id} agreed to bootstrap the cluster with data that no longer exists; if this \
-             message persists, empty the data directories of all founders and start them again"
+             message persists, move the data directories of all founders aside and start them again"
         ))
     }
-}
-
-/// Checks that the cluster does not know this id with other data.
-///
-/// # Errors
-/// When it does, or when the id was removed.
-pub(in crate::node) fn check_not_bound(
-    id: u64,
-    incarnation: u64,
-    members: &crate::proto::Members,
-) -> Result<(), Fatal> {
-    let bound = machine::member(members, id).map_or(0, |member| member.incarnation);
-    if bound != 0 && bound != incarnation {
-        return Err(bound_elsewhere(id));
-    }
-    if members.removed_ids.contains(&id) {
-        return Err(removed_before(id));
-    }
-    Ok(())
-}
-
-/// Returns the error of a node without data whose id already has data in the cluster.
-pub(in crate::node) fn bound_elsewhere(id: u64) -> Fatal {
-    Fatal::new(
-        format!("member {id} already took part in the cluster with another data directory"),
-        format!(
-            "its data is gone: remove member {id} and add it again under a new id, then start it \
-             with that --id and --join"
-        ),
-    )
-}
-
-/// Returns the error of a node without data whose id was removed from the cluster.
-pub(in crate::node) fn removed_before(id: u64) -> Fatal {
-    Fatal::new(
-        format!("member {id} was removed from the cluster, and ids are never reused"),
-        "add this node under a new id and start it with that --id and --join",
-    )
 }

@@ -30,20 +30,19 @@ fn heard(of: &Bootstrap) -> Heard {
 }
 
 /// Delivers `other` to a founder, at each URL that it knows for that member.
-fn hear(one: &mut Bootstrap, other: &Heard) -> Result<(), Fatal> {
+fn hear(one: &mut Bootstrap, other: &Heard) {
     for (id, url) in one.others() {
         if id == other.hello.member_id {
-            one.hear(id, &url, other.clone())?;
+            one.hear(&url, other.clone());
         }
     }
-    Ok(())
 }
 
 fn exchange(all: &mut [Bootstrap]) {
     let said: Vec<_> = all.iter().map(heard).collect();
     for founding in all {
         for other in &said {
-            hear(founding, other).unwrap();
+            hear(founding, other);
         }
     }
 }
@@ -90,7 +89,7 @@ fn a_late_founder_follows_one_that_already_founded() {
     // The third founder is wiped in the meantime. It had agreed before the second could found the
     // cluster.
     let hello = FoundingHello { cluster_id: machine::cluster_id(&record), ..all[1].hello() };
-    hear(&mut all[0], &Heard { hello, list: None }).unwrap();
+    hear(&mut all[0], &Heard { hello, list: None });
     assert_eq!(all[0].step(), Step::Found(record));
 }
 
@@ -99,11 +98,11 @@ fn founders_of_different_lists_say_so_and_agree_to_nothing() {
     let mut one = founding(1);
     let mut other = founding_with(2, 20, list(&["http://localhost:1", "http://127.0.0.1:2"]));
     let third = heard(&founding(3));
-    hear(&mut one, &third).unwrap();
+    hear(&mut one, &third);
     for _ in 0..2 {
         let said = [heard(&one), heard(&other)];
-        hear(&mut one, &said[1]).unwrap();
-        hear(&mut other, &said[0]).unwrap();
+        hear(&mut one, &said[1]);
+        hear(&mut other, &said[0]);
     }
     for (founding, entries) in [
         (
@@ -128,8 +127,8 @@ fn a_corrected_list_replaces_the_one_that_was_agreed_to() {
     let mut one = founding_with(1, 10, lists[0].clone());
     let mut two = founding_with(2, 20, lists[1].clone());
     let said = [heard(&one), heard(&two)].map(|heard| Heard { list: None, ..heard });
-    hear(&mut one, &said[1]).unwrap();
-    hear(&mut two, &said[0]).unwrap();
+    hear(&mut one, &said[1]);
+    hear(&mut two, &said[0]);
     assert_ne!(prepare(&mut one), prepare(&mut two));
 
     let mut all = [restarted(&one, lists[1].clone()), two];
@@ -155,14 +154,14 @@ fn a_record_is_kept_while_another_founder_may_bootstrap_its_cluster() {
     let shorter = founders()[..2].to_vec();
     let mut one = restarted(one, shorter.clone());
     // The second founder still wants the record, and may have heard that all agree.
-    hear(&mut one, &heard(two)).unwrap();
+    hear(&mut one, &heard(two));
     let why = leave(&mut one, &mut [two, three]).expect("it waits");
     assert!(why.contains("waiting for member 2 at http://127.0.0.1:2"), "{why}");
     assert_eq!(one.agreement.prepared, Some(record.clone()));
 
     // Once the second founder has the new list as well, the third alone is no majority.
     let mut two = restarted(two, shorter);
-    hear(&mut one, &heard(&two)).unwrap();
+    hear(&mut one, &heard(&two));
     assert_eq!(leave(&mut one, &mut [&mut two]), None);
     assert_eq!(leave(&mut two, &mut [&mut one]), None);
     assert!(one.decline(&record) && two.decline(&record));
@@ -177,7 +176,7 @@ fn a_list_can_be_changed_back() {
     let [one, two, three] = &mut all;
     let mut one = restarted(one, short.clone());
     let mut two = restarted(two, short);
-    hear(&mut one, &heard(&two)).unwrap();
+    hear(&mut one, &heard(&two));
     assert_eq!(leave(&mut one, &mut [&mut two, three]), None);
 
     let mut all = [restarted(&one, long.clone()), restarted(&two, long.clone()), founding(3)];
@@ -215,26 +214,6 @@ fn founders_drop_a_record_that_names_a_wiped_founder() {
     exchange(&mut all);
     let records = all.each_mut().map(prepare);
     assert!(records.iter().all(|record| *record == records[0] && *record != left));
-}
-
-#[test]
-fn a_wiped_member_of_a_cluster_is_told_that_its_data_is_gone() {
-    let mut wiped = founding_with(1, 99, founders());
-    let record = FoundingRecord {
-        founders: founders()
-            .into_iter()
-            .map(|entry| Founder { id: entry.id, peer_url: entry.url, incarnation: 10 * entry.id })
-            .collect(),
-    };
-    let hello = FoundingHello {
-        member_id: 2,
-        incarnation: 20,
-        cluster_id: machine::cluster_id(&record),
-        members: Some(machine::founding_members(&record)),
-        ..FoundingHello::default()
-    };
-    let refused = hear(&mut wiped, &Heard { hello, list: None }).unwrap_err();
-    assert!(refused.to_string().contains("under a new id"), "{refused}");
 }
 
 /// Simulated founders: processes that are started with any list, receive reports late or never, and
@@ -332,7 +311,7 @@ impl World {
             8..14 if !self.said.is_empty() => {
                 let next = self.dice.random_range(0..self.said.len());
                 let (to, heard) = self.said.swap_remove(next);
-                hear(&mut self.all[to as usize - 1], &heard).expect("nobody is wiped");
+                hear(&mut self.all[to as usize - 1], &heard);
             }
             _ => self.step(at),
         }
@@ -409,7 +388,7 @@ fn founders_that_get_one_list_in_the_end_found_one_cluster() {
             for at in 0..world.all.len() {
                 for other in 0..world.all.len() {
                     let heard = world.heard_of(other);
-                    hear(&mut world.all[at], &heard).expect("nobody is wiped");
+                    hear(&mut world.all[at], &heard);
                 }
                 world.step(at);
             }

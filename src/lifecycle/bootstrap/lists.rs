@@ -4,11 +4,7 @@ use crate::proto::{Founder, FoundingRecord};
 
 /// Returns how the list of member `id` differs from this member's own, with a remedy. Returns
 /// `None` if the lists are the same.
-pub(in crate::node::start::bootstrap) fn difference(
-    own: &FoundingRecord,
-    id: u64,
-    theirs: &FoundingRecord,
-) -> Option<String> {
+pub(super) fn difference(own: &FoundingRecord, id: u64, theirs: &FoundingRecord) -> Option<String> {
     let (here, there) = (missing(own, theirs), missing(theirs, own));
     let difference = match (here.as_str(), there.as_str()) {
         ("", "") => return None,

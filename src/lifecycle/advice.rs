@@ -1,0 +1,174 @@
+//! Messages for the operator of a member that cannot take part.
+//!
+//! None of them advises deleting data: only the operator knows whether another copy exists.
+
+use super::Report;
+use crate::{error::Fatal, machine, raftlog::DurableState};
+
+/// Remedy for a member whose id the cluster knows with other data.
+const REPLACE: &str = "remove it from the cluster and add it again under a new id, then start it \
+    as the addition prints it, with an empty data directory";
+
+/// Ways to read the data of a member in doubt.
+const KEEP: &str = "keep its data directory, which may hold writes that the others lack (stale \
+    reads and `snapshot save` show its state)";
+
+/// Returns an id as its users write it: in hexadecimal if it was derived as in etcd.
+pub(super) fn name(id: u64) -> String {
+    if id > u64::from(u32::MAX) { format!("{id:x}") } else { id.to_string() }
+}
+
+/// Returns a member's id with its peer URL.
+fn place(member: &Report) -> String {
+    let id = member.hello.member_id;
+    match machine::member(member.members(), id) {
+        Some(listed) => format!("member {} at {}", name(id), listed.peer_url),
+        None => format!("member {}", name(id)),
+    }
+}
+
+/// Begins with etcd's words, because start scripts look for them.
+pub(super) fn already_bootstrapped(id: u64) -> Fatal {
+    let id = name(id);
+    Fatal::new(
+        format!("member {id} has already been bootstrapped with another data directory"),
+        format!("keep that directory if it exists; if it is lost, {REPLACE}"),
+    )
+}
+
+pub(super) fn removed_before(id: u64) -> Fatal {
+    let id = name(id);
+    Fatal::new(
+        format!("member {id} has already been bootstrapped and removed; ids are never reused"),
+        "add this node under a new id, then start it as the addition prints it",
+    )
+}
+
+pub(super) fn other_origin(id: u64) -> Fatal {
+    Fatal::new(
+        format!("the cluster started from other data or other names than member {}", name(id)),
+        "to replace that cluster, stop all its members first; to join it, keep this data directory \
+         aside, and start with an empty one and --initial-cluster-state=existing",
+    )
+}
+
+pub(super) fn cluster_without_quorum(id: u64, witness: &Report) -> String {
+    format!(
+        "member {} has already been bootstrapped: {} belongs to an earlier founding, which has no \
+         quorum; keep its data, and start its peers or recover it with --force-new-cluster; to \
+         found an empty cluster instead, stop it and start this member again",
+        name(id),
+        place(witness)
+    )
+}
+
+pub(super) fn older_copy(
+    id: u64,
+    peer: u64,
+    present: &DurableState,
+    known: &DurableState,
+) -> Fatal {
+    Fatal::new(
+        format!(
+            "the data directory of member {} is an older copy: it holds {present}, but member {} \
+             knows that it held {known}",
+            name(id),
+            name(peer)
+        ),
+        format!(
+            "keep it aside; if the others have a quorum, {REPLACE}; otherwise recover the member \
+             with the newest data with --force-new-cluster"
+        ),
+    )
+}
+
+pub(super) fn superseded(id: u64) -> String {
+    format!(
+        "member {} is not part of the cluster that another member has made with \
+         --force-new-cluster; {KEEP}; to continue from these data instead, start this member with \
+         --force-new-cluster; otherwise add it there again under a new id, with another directory",
+        name(id)
+    )
+}
+
+/// Describes a rival. `is_forced` says whether the sides have parted by two forces.
+fn two_sides(rival: &Report, is_forced: bool) -> String {
+    let parted = if is_forced { "forced" } else { "founded" };
+    format!("the cluster was {parted} twice: {} has another log than this member", place(rival))
+}
+
+pub(super) fn rival_with_quorum(rival: &Report, is_forced: bool) -> String {
+    format!(
+        "{}, and a quorum; this member acknowledges nothing meanwhile; {KEEP}; stop all members \
+         of the side that is wrong, and the other side serves by itself",
+        two_sides(rival, is_forced)
+    )
+}
+
+pub(super) fn harmless_rival(rival: &Report, is_forced: bool) -> String {
+    format!(
+        "{}; keep the data of both, and stop the side that is wrong",
+        two_sides(rival, is_forced)
+    )
+}
+
+/// `new_cluster_id` is set if a rival keeps the former one.
+pub(super) fn forced(new_cluster_id: Option<u64>) -> String {
+    let renamed = new_cluster_id.map(|id| {
+        format!(", with the new cluster id {id:x}, because another side with the former id serves")
+    });
+    format!(
+        "forced a cluster of this member alone{}; start it without --force-new-cluster from now on",
+        renamed.unwrap_or_default()
+    )
+}
+
+pub(super) fn force_interrupted() -> Fatal {
+    Fatal::new(
+        "a start with --force-new-cluster was interrupted",
+        format!("repeat it; if the others run, keep this directory aside, {REPLACE}"),
+    )
+}
+
+pub(super) fn force_beside_quorum(member: &Report) -> Fatal {
+    Fatal::new(
+        format!(
+            "a majority of the cluster runs, with {}, and --force-new-cluster would lose its writes",
+            place(member)
+        ),
+        "start this member without that flag, or stop the others first",
+    )
+}
+
+pub(super) fn force_without_data(id: u64) -> Fatal {
+    Fatal::new(
+        format!("member {} has not received the cluster's data yet", name(id)),
+        "use --force-new-cluster on another member",
+    )
+}
+
+pub(super) fn added_elsewhere(id: u64, added: &str, listed: &str) -> Fatal {
+    Fatal::new(
+        format!("member {id} was added as {added}, but --cluster says {listed}"),
+        format!(
+            "start it with {id}={added} in --cluster, and with --peer-host if it listens \
+             elsewhere; or correct the cluster: PUT /-/members/{id} with \
+             {{\"peer_url\":\"{listed}\"}}"
+        ),
+    )
+}
+
+/// Names the members that were added but have not started, as a hint for a member that uses the
+/// wrong id: `etcdctl` prints ids in hexadecimal.
+pub(super) fn not_added(id: u64, url: &str, member: &Report) -> String {
+    let unbound = member.members().members.iter().filter(|member| member.incarnation == 0);
+    let newcomers: Vec<_> =
+        unbound.map(|member| format!("{0} (0x{0:x}) at {1}", member.id, member.peer_url)).collect();
+    let mut text = format!(
+        "joining: waiting to be added: the cluster at {url} has no member {id} yet (POST /-/members)"
+    );
+    if !newcomers.is_empty() {
+        text += &format!("; members added but not yet started: {}", newcomers.join(", "));
+    }
+    text
+}

@@ -1,0 +1,344 @@
+//! First start of a member: it founds a cluster with others, or joins a running one.
+//!
+//! With [`Plan::Majority`](super::Plan), all ids follow from the flags or from restored data, so
+//! every founder can write the first state by itself. Raft would never notice if these states
+//! differed. So a founder takes part only once a majority, or a member of the running cluster, has
+//! reported the same *origin*: the hash of the founders and their data.
+
+use std::collections::BTreeSet;
+
+use super::{
+    Effect, Lifecycle, Lineage, Plan, Report, Survey, advice,
+    bootstrap::{Heard, Step},
+    entries,
+};
+use crate::{
+    config::ClusterEntry,
+    error::Fatal,
+    machine,
+    proto::{FoundingRecord, JoinResponse, Members, join_response::Refusal},
+};
+
+/// Number of surveys that may miss a joining member at the URL that it was added with.
+const MAX_MISSES: u32 = 5;
+
+impl Lifecycle {
+    /// Founds the cluster once a majority of the voters is known to start from the same state.
+    pub(super) fn found_by_majority(
+        &mut self,
+        founders: &Members,
+        survey: &Survey,
+        effects: &mut Vec<Effect>,
+    ) {
+        if let Some(refusal) = self.check_older_copy(survey, effects) {
+            return effects.push(Effect::Refuse(refusal));
+        }
+        let own = self.own_report();
+        let running = survey.running(Some(founders.cluster_id));
+        let fits = |peer: &Report| peer.lineage.fits(&own.lineage);
+        if running.clone().any(|peer| fits(peer) && peer.has_removed(self.options.id)) {
+            return effects.push(Effect::Refuse(advice::removed_before(self.options.id)));
+        }
+
+        // A leftover member is no obstacle to a founder whose own side works.
+        let is_awaited = |peer| survey.side_of(peer).all(fits) && survey.has_quorum(peer, None);
+        let rivals = running.clone().filter(|peer| !fits(peer));
+        if !running.clone().any(is_awaited) {
+            if let Some(rival) = rivals.clone().find(|rival| survey.has_quorum(rival, None)) {
+                return effects.push(Effect::Refuse(
+                    match rival.lineage.shares_origin(&own.lineage) {
+                        true => advice::already_bootstrapped(self.options.id),
+                        false => advice::other_origin(self.options.id),
+                    },
+                ));
+            }
+            // A restore is meant to replace a cluster. An empty disk may be an accident.
+            if let Some(rival) = rivals.clone().next().filter(|_| own.is_blank_founding()) {
+                self.withdraw(advice::cluster_without_quorum(self.options.id, rival), effects);
+            }
+        }
+        if self.withdrawal.is_some() {
+            return;
+        }
+        if !running.clone().any(fits)
+            && let Some(absent) = absent_founders(&own, survey)
+        {
+            return effects
+                .push(Effect::Warn(format!("the cluster is forming: waiting for {absent}")));
+        }
+        if self.replicated.is_none() {
+            self.store_lineage(founders, effects);
+            effects.push(Effect::FoundByMajority(
+                self.identity(founders.cluster_id),
+                founders.clone(),
+            ));
+        }
+        self.run(effects);
+    }
+
+    /// Takes the next steps of the [`Bootstrap`](super::bootstrap::Bootstrap).
+    pub(super) fn found_unanimously(&mut self, survey: &Survey, effects: &mut Vec<Effect>) {
+        if self.is_id_taken(survey, effects) {
+            return;
+        }
+        let obstacle = self.hear_founders(survey);
+        loop {
+            let last = match self.bootstrap.step() {
+                Step::Prepare(record) => {
+                    self.bootstrap.agreement_mut().prepared = Some(record);
+                    effects.push(Effect::StoreAgreement(self.bootstrap.agreement().clone()));
+                    continue;
+                }
+                Step::Renew => {
+                    self.renew(effects);
+                    continue;
+                }
+                Step::Found(record) => {
+                    let identity = self.identity(machine::cluster_id(&record));
+                    effects.push(Effect::FoundUnanimously(identity, record));
+                    return self.run(effects);
+                }
+                Step::Leave(record) => {
+                    let mut founders = self.bootstrap.others();
+                    founders.retain(|(id, _)| record.founders.iter().any(|it| it.id == *id));
+                    Effect::AskToDecline(record, founders)
+                }
+                Step::Stuck(why) => Effect::Warn(obstacle.unwrap_or(why)),
+                Step::Wait(why) => obstacle.map_or(Effect::Wait(why), Effect::Warn),
+            };
+            return effects.push(last);
+        }
+    }
+
+    /// Passes the reports to the bootstrap. Returns a problem that only an operator can solve.
+    fn hear_founders(&mut self, survey: &Survey) -> Option<String> {
+        let mut obstacle = None;
+        for (id, url) in self.bootstrap.others() {
+            match survey.answer(&url) {
+                Some(Ok(Report { hello, list, .. })) if hello.member_id == id => {
+                    self.bootstrap.hear(&url, Heard { hello: hello.clone(), list: list.clone() });
+                }
+                Some(Ok(Report { hello, .. })) => {
+                    let found = hello.member_id;
+                    let why = format!("{url} is member {found}, but --cluster says {id}");
+                    obstacle = Some(why + ": correct --cluster");
+                }
+                Some(Err(failure)) if failure.is_stranger => {
+                    obstacle = Some(format!("member {id} at {url}: {}", failure.why));
+                }
+                // The founder has not started yet, or has stopped.
+                _ => {}
+            }
+        }
+        obstacle
+    }
+
+    /// Leaves a record that was based on an earlier list, unless its cluster may still be founded.
+    pub(super) fn leave_record(
+        &mut self,
+        record: &FoundingRecord,
+        declined: &BTreeSet<u64>,
+        effects: &mut Vec<Effect>,
+    ) {
+        effects.push(match self.bootstrap.leave(record, declined) {
+            Some(why) => Effect::Warn(why),
+            None => Effect::StoreAgreement(self.bootstrap.agreement().clone()),
+        });
+    }
+
+    /// Returns whether this member promises never to take part in the cluster of a record.
+    pub fn decline(&mut self, record: &FoundingRecord, effects: &mut Vec<Effect>) -> bool {
+        if let Some(replicated) = &self.replicated {
+            // A member of one cluster never takes part in another, so it need not store that.
+            let is_own = replicated.cluster_id == machine::cluster_id(record);
+            return !is_own && self.bootstrap.is_named(record);
+        }
+        // Before its first survey, a founder cannot know whether that cluster has been founded.
+        if self.options.plan != Plan::Unanimous || self.surveys == 0 || self.runs {
+            return false;
+        }
+        let promises = self.bootstrap.agreement().declined.len();
+        let has_declined = self.bootstrap.decline(record);
+        if self.bootstrap.agreement().declined.len() > promises {
+            effects.push(Effect::StoreAgreement(self.bootstrap.agreement().clone()));
+        }
+        has_declined
+    }
+
+    /// Asks a listed member whose cluster has added this one to bind its incarnation.
+    pub(super) fn join(&mut self, survey: &Survey, effects: &mut Vec<Effect>) {
+        // Joining the cluster of a declined record would break that promise.
+        if !self.bootstrap.agreement().declined.is_empty() {
+            self.renew(effects);
+        }
+        let id = self.options.id;
+        let listed = self.listed_reports(survey);
+        let hosts = listed.iter().filter(|(_, peer)| {
+            machine::member(peer.members(), id).is_some() && !self.is_known_otherwise(peer, survey)
+        });
+        // Taking turns gets past a member that answers but cannot reach its leader.
+        let hosts: Vec<_> = hosts.collect();
+        let in_turn = hosts.iter().cycle().skip(self.surveys as usize % hosts.len().max(1));
+        let host = in_turn.take(hosts.len()).max_by_key(|(_, peer)| survey.has_quorum(peer, None));
+        if let Some((url, host)) = host {
+            return self.ask_to_bind(url, host, survey, effects);
+        }
+        if self.is_id_taken(survey, effects) {
+            return;
+        }
+        effects.push(Effect::Wait(match listed.first() {
+            Some((url, peer)) => advice::not_added(id, url, peer),
+            None => {
+                let others = self.bootstrap.others().into_iter().map(|(id, url)| {
+                    format!("member {} at {url}: {}", advice::name(id), silence(survey, &url))
+                });
+                format!("joining: waiting for {}", Vec::from_iter(others).join("; "))
+            }
+        }));
+    }
+
+    /// Asks for the binding, if the others would find this member at the URL they have added.
+    fn ask_to_bind(
+        &mut self,
+        url: &str,
+        host: &Report,
+        survey: &Survey,
+        effects: &mut Vec<Effect>,
+    ) {
+        let id = self.options.id;
+        let incarnation = self.bootstrap.agreement().incarnation;
+        let listed = self.own_urls();
+        let added = machine::member(host.members(), id).map_or("", |own| &own.peer_url);
+        // The two may be names of one address, such as localhost and 127.0.0.1.
+        let found = survey.answer(added).and_then(Result::ok).map(|report| &report.hello);
+        let is_found = found.is_some_and(|it| (it.member_id, it.incarnation) == (id, incarnation));
+        if is_found || listed.iter().any(|url| url == added) {
+            return effects.push(Effect::AskToBind(url.to_owned(), incarnation));
+        }
+        self.misses += 1;
+        if self.misses >= MAX_MISSES {
+            effects.push(Effect::Refuse(advice::added_elsewhere(id, added, &listed.join(","))));
+        }
+    }
+
+    /// Stores the cluster that has bound this member's incarnation. The next survey explains a
+    /// refusal.
+    pub(super) fn finish_joining(
+        &mut self,
+        url: &str,
+        answer: Result<JoinResponse, String>,
+        effects: &mut Vec<Effect>,
+    ) {
+        let members = answer.and_then(|response| match (response.refusal(), response.members) {
+            (Refusal::None, Some(members)) if members.cluster_id != 0 => Ok(members),
+            (Refusal::Unavailable, _) => Err("it has no quorum at the moment".to_owned()),
+            (refusal, _) => Err(format!("it answers {}", refusal.as_str_name())),
+        });
+        match members {
+            Ok(members) => {
+                self.store_lineage(&members, effects);
+                // The state lists nobody until the first snapshot, and the flags may be outdated.
+                self.remember(entries(&members.members), effects);
+                effects.push(Effect::Join(self.identity(members.cluster_id)));
+                self.run(effects);
+                effects.push(Effect::Learn(members));
+            }
+            Err(why) => effects.push(Effect::Wait(format!("joining: the cluster at {url}: {why}"))),
+        }
+    }
+
+    /// Returns the reports from the URLs in the flags that come from members of a cluster.
+    fn listed_reports<'a>(&self, survey: &'a Survey) -> Vec<(String, &'a Report)> {
+        let others = self.options.listed.iter().filter(|entry| entry.id != self.options.id);
+        others.filter_map(|it| Some((it.url.clone(), survey.running_at(&it.url)?))).collect()
+    }
+
+    /// Returns whether a peer's side has had this member's id with other data, or has removed it.
+    fn is_known_otherwise(&self, peer: &Report, survey: &Survey) -> bool {
+        let id = self.options.id;
+        let own = mutant!(DisownBinding, self.bootstrap.agreement().incarnation, 0);
+        survey.side_of(peer).any(|peer| {
+            peer.has_removed(id) || peer.lineage.incarnation(id).is_some_and(|bound| bound != own)
+        })
+    }
+
+    /// Returns whether a listed member's cluster rules this id out. Refuses the start if that
+    /// cluster works. Otherwise the member waits, because that cluster may be a leftover.
+    fn is_id_taken(&self, survey: &Survey, effects: &mut Vec<Effect>) -> bool {
+        let id = self.options.id;
+        let listed = self.listed_reports(survey).into_iter().map(|(_, peer)| peer);
+        let witnesses = listed.filter(|peer| self.is_known_otherwise(peer, survey));
+        let Some(witness) = witnesses.max_by_key(|peer| survey.has_quorum(peer, None)) else {
+            return false;
+        };
+        effects.push(match survey.has_quorum(witness, None) {
+            true => Effect::Refuse(taken(id, witness)),
+            false => Effect::Warn(advice::cluster_without_quorum(id, witness)),
+        });
+        true
+    }
+
+    fn renew(&mut self, effects: &mut Vec<Effect>) {
+        let incarnation = self.draw();
+        self.bootstrap.renew(incarnation);
+        self.lineage = Lineage::of_member(self.options.id, incarnation);
+        effects.push(Effect::StoreAgreement(self.bootstrap.agreement().clone()));
+    }
+
+    fn store_lineage(&mut self, members: &Members, effects: &mut Vec<Effect>) {
+        self.lineage.adopt(members);
+        effects.push(Effect::StoreLineage(self.lineage.clone()));
+    }
+}
+
+fn taken(id: u64, witness: &Report) -> Fatal {
+    match witness.has_removed(id) {
+        true => advice::removed_before(id),
+        false => advice::already_bootstrapped(id),
+    }
+}
+
+/// Returns why a URL gave no report of a member of a cluster.
+fn silence<'a>(survey: &'a Survey, url: &str) -> &'a str {
+    survey.answer(url).and_then(Result::err).map_or("it is starting", |failure| &failure.why)
+}
+
+/// Returns the founders that do not count and why, unless a majority agrees with this one.
+fn absent_founders(own: &Report, survey: &Survey) -> Option<String> {
+    let founders = own.members();
+    let mut agreed = BTreeSet::from([own.hello.member_id]);
+    let mut absent = BTreeSet::new();
+    let others = entries(&founders.members).filter(|entry| entry.id != own.hello.member_id);
+    for ClusterEntry { id, url } in others {
+        let peer = survey.answer(&url).and_then(Result::ok);
+        let why = match peer.filter(|peer| peer.members().cluster_id != 0) {
+            None => silence(survey, &url),
+            // Whatever its cluster id: the restore may have been given another token.
+            Some(peer)
+                if peer.hello.cluster_id == 0
+                    && own.is_blank_founding()
+                    && !peer.is_blank_founding() =>
+            {
+                return Some(format!("{url} (it has restored data: restore this member too)"));
+            }
+            Some(peer) if peer.members().cluster_id != founders.cluster_id => {
+                "cluster ID mismatch: compare --initial-cluster and its token"
+            }
+            Some(peer) if peer.members().origin != founders.origin => {
+                "it starts from other data or other names"
+            }
+            Some(peer) if peer.hello.member_id != id => "another member answers there",
+            Some(peer) if peer.has_withdrawn() || !peer.lineage.fits(&own.lineage) => {
+                "it knows an earlier founding"
+            }
+            Some(_) => {
+                agreed.insert(id);
+                continue;
+            }
+        };
+        absent.insert(format!("{url} ({why})"));
+    }
+    let voters = machine::conf_state(founders).voters;
+    let count = voters.iter().filter(|id| agreed.contains(id)).count();
+    (count <= voters.len() / 2).then(|| Vec::from_iter(absent).join(", "))
+}

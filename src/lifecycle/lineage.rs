@@ -1,0 +1,180 @@
+//! Lineage: tells apart clusters that have the same ids and different logs.
+//!
+//! A majority without data can found a cluster a second time, and raft would take the two logs for
+//! one. But two majorities share a member, and that member has another incarnation in each. So
+//! every stream carries all incarnations that its sender has heard of. The receiver refuses a
+//! lineage that contradicts its own, and stores any other before it reads a message. A sender that
+//! has heard of more since then opens its stream again before the next message. The bindings in the
+//! log would not do, because a write can be acknowledged before they are applied.
+//!
+//! Two further entries have keys that no member has: the cluster's origin, and its last force.
+//! Earlier versions pass them on and compare them like any other entry.
+
+use std::{collections::BTreeMap, fmt};
+
+use bytes::Bytes;
+
+use crate::proto::Members;
+
+/// Key of the first bytes of the cluster's origin.
+const ORIGIN: u64 = 0;
+
+/// Key of the cluster's [`Fork`].
+const FORK: u64 = u64::MAX;
+
+/// Length of the hash in `Members::origin`. A fork follows it.
+const ORIGIN_BYTES: usize = 32;
+
+/// Maximum entries, to bound a header. The earliest stay, because only founders share ids.
+const MAX_ENTRIES: usize = 128;
+
+/// Last `--force-new-cluster` in the past of a cluster; 0 if there was none. The upper half counts
+/// the forces, and the lower half is random, so that two forces of one cluster differ.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Fork(u64);
+
+impl Fork {
+    /// Returns a fork that supersedes this one.
+    pub(super) fn next(self, random: u64) -> Self {
+        Self(u64::from(self.generation().saturating_add(1)) << 32 | random >> 32)
+    }
+
+    pub(super) fn generation(self) -> u32 {
+        (self.0 >> 32) as u32
+    }
+
+    /// Returns the origin of a cluster with this fork in place of its former one.
+    pub(super) fn append_to(self, origin: &[u8]) -> Bytes {
+        let mut origin = origin.to_vec();
+        origin.resize(ORIGIN_BYTES, 0);
+        origin.extend(self.0.to_be_bytes());
+        origin.into()
+    }
+}
+
+/// Incarnations by member id, with the origin and the fork of their cluster.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Lineage(BTreeMap<u64, u64>);
+
+impl Lineage {
+    /// Parses hexadecimal `id=incarnation` pairs.
+    pub fn parse(text: &str) -> Option<Self> {
+        let pair = |pair: &str| {
+            let (id, incarnation) = pair.split_once('=')?;
+            u64::from_str_radix(id, 16).ok().zip(u64::from_str_radix(incarnation, 16).ok())
+        };
+        text.split_whitespace().map(pair).collect::<Option<_>>().map(Self)
+    }
+
+    pub(super) fn of_member(id: u64, incarnation: u64) -> Self {
+        Self(BTreeMap::from([(id, incarnation)]))
+    }
+
+    /// Adds the bindings of these members, and takes their origin and their fork.
+    pub(super) fn adopt(&mut self, members: &Members) {
+        if members.cluster_id == 0 {
+            return;
+        }
+        let number = |at: usize| {
+            let bytes = members.origin.get(at..).and_then(<[u8]>::first_chunk);
+            bytes.map_or(0, |bytes| u64::from_be_bytes(*bytes))
+        };
+        self.0.insert(FORK, number(ORIGIN_BYTES));
+        // A unanimous founding has no origin, because its cluster id is unique.
+        self.0.extend((number(0) != 0).then_some((ORIGIN, number(0))));
+        let bound = members.members.iter().filter(|member| member.incarnation != 0);
+        self.merge(&Self(bound.map(|member| (member.id, member.incarnation)).collect()));
+    }
+
+    /// Adds the entries that this lineage lacks. Returns whether there were any.
+    pub(super) fn merge(&mut self, more: &Self) -> bool {
+        let before = self.0.len();
+        for (id, incarnation) in &more.0 {
+            if self.0.len() < MAX_ENTRIES {
+                self.0.entry(*id).or_insert(*incarnation);
+            }
+        }
+        self.0.len() > before
+    }
+
+    /// Returns the members with the known incarnations of those that are not bound yet.
+    pub fn complete(&self, members: &Members) -> Members {
+        let mut members = members.clone();
+        for member in members.members.iter_mut().filter(|member| member.incarnation == 0) {
+            member.incarnation = self.incarnation(member.id).unwrap_or_default();
+        }
+        members
+    }
+
+    pub(super) fn incarnation(&self, id: u64) -> Option<u64> {
+        self.0.get(&id).copied()
+    }
+
+    pub(super) fn fork(&self) -> Fork {
+        Fork(self.0.get(&FORK).copied().unwrap_or_default())
+    }
+
+    pub(super) fn includes(&self, other: &Self) -> bool {
+        other.0.iter().all(|(id, incarnation)| self.0.get(id) == Some(incarnation))
+    }
+
+    /// Returns whether nothing shows that the two have different logs.
+    pub(super) fn fits(&self, other: &Self) -> bool {
+        self.disputes(other).next().is_none()
+    }
+
+    /// Returns whether the two have the same origin.
+    pub(super) fn shares_origin(&self, other: &Self) -> bool {
+        self.disputes(other).all(|key| key != ORIGIN)
+    }
+
+    /// Returns whether the two had one log, at least until a force.
+    pub(super) fn shares_founding(&self, other: &Self) -> bool {
+        self.disputes(other).all(|key| key == FORK)
+    }
+
+    /// Returns whether this side was forced later than the other, from the same founding.
+    pub(super) fn supersedes(&self, other: &Self) -> bool {
+        !self.fits(other)
+            && self.shares_founding(other)
+            && self.fork().generation() > other.fork().generation()
+    }
+
+    /// Returns the keys for which the two have different values.
+    fn disputes(&self, other: &Self) -> impl Iterator<Item = u64> {
+        let differs = |key: &u64, value| other.0.get(key).is_some_and(|theirs| theirs != value);
+        self.0.iter().filter(move |(key, value)| differs(key, *value)).map(|(key, _)| *key)
+    }
+}
+
+impl fmt::Display for Lineage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let pairs = self.0.iter().map(|(id, incarnation)| format!("{id:x}={incarnation:x}"));
+        f.write_str(&Vec::from_iter(pairs).join(" "))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::{collection::btree_map, prelude::*, test_runner::RngSeed};
+
+    use super::*;
+
+    proptest! {
+        #![proptest_config(ProptestConfig {
+            rng_seed: RngSeed::Fixed(1),
+            failure_persistence: None,
+            ..ProptestConfig::default()
+        })]
+
+        #[test]
+        fn a_printed_lineage_is_read_back_whole_or_refused(
+            known in btree_map(any::<u64>(), any::<u64>(), 0..9),
+            damage in "[g-z=é]{1,4}",
+        ) {
+            let lineage = Lineage(known);
+            prop_assert_eq!(Lineage::parse(&format!("{lineage}{damage}")), None);
+            prop_assert_eq!(Lineage::parse(&format!("{lineage}\r\n")), Some(lineage));
+        }
+    }
+}

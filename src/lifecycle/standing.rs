@@ -1,0 +1,151 @@
+//! Standing of a member with data: whether it may take part, must doubt itself, or was removed.
+
+use super::{Effect, Lifecycle, Mark, Report, Survey, advice, entries};
+use crate::{
+    error::Fatal,
+    raftlog::{DurableState, PeerStates},
+};
+
+/// Number of surveys in a row without a rival that end a doubt. A single answer may be lost.
+const CALM_SURVEYS: u32 = 3;
+
+/// Doubt that lasts as long as a rival has a quorum.
+#[derive(Debug, Clone)]
+pub(super) struct Rivalry {
+    pub why: String,
+    /// Number of surveys since the last one that showed the cause.
+    calm_surveys: u32,
+}
+
+impl Lifecycle {
+    /// Acts on what earlier starts have learned. A force overrides all of it.
+    pub(super) fn check_marks(&mut self, effects: &mut Vec<Effect>) {
+        let Some(replicated) = &self.replicated else {
+            // The marks were about data that are gone.
+            effects.extend(std::mem::take(&mut self.marks).into_iter().map(Effect::Unmark));
+            return;
+        };
+        let id = self.options.id;
+        if self.options.force {
+            return;
+        }
+        let is_forcing = self.marks.contains(&Mark::Forcing);
+        // An interrupted force may have applied a removal that no quorum has committed.
+        let has_applied_removal = replicated.members.removed_ids.contains(&id) && !is_forcing;
+        if self.marks.contains(&Mark::Removed) || has_applied_removal {
+            self.leave(effects);
+        } else if is_forcing {
+            effects.push(Effect::Refuse(advice::force_interrupted()));
+        } else if self.marks.contains(&Mark::Superseded) {
+            self.withdraw(advice::superseded(id), effects);
+        }
+    }
+
+    pub(super) fn leave(&mut self, effects: &mut Vec<Effect>) {
+        self.mark(Mark::Removed, effects);
+        effects.push(Effect::Leave);
+    }
+
+    /// Decides whether this member may take part, and starts raft at the first call.
+    pub(super) fn review_standing(&mut self, survey: &Survey, effects: &mut Vec<Effect>) {
+        let own = self.own_report();
+        let peers = survey.running(self.cluster_id());
+
+        // Only its own side can remove a member: a rival's log is about another holder of the id.
+        let is_own_side = |peer: &&Report| peer.is_on_side_of(&own) || mutant!(ObeyRivalsRemoval);
+        if peers.clone().filter(is_own_side).any(|peer| peer.has_removed(self.options.id)) {
+            return self.leave(effects);
+        }
+        if let Some(refusal) = self.check_older_copy(survey, effects) {
+            return effects.push(Effect::Refuse(refusal));
+        }
+        if peers.clone().any(|peer| peer.lineage.supersedes(&own.lineage)) {
+            self.mark(Mark::Superseded, effects);
+            self.withdraw(advice::superseded(self.options.id), effects);
+        }
+        self.update_contacts(effects);
+        if self.withdrawal.is_none() {
+            self.review_rivals(&own, survey, effects);
+        }
+        self.run(effects);
+        effects.extend(survey.side_of(&own).map(|peer| Effect::Learn(peer.members().clone())));
+    }
+
+    /// Withdraws if a peer knows that this member has had more on its disk: it could vote twice in
+    /// a term, and lacks entries that it has confirmed. Returns a refusal instead if the member is
+    /// only starting, and its side works without it.
+    pub(super) fn check_older_copy(
+        &mut self,
+        survey: &Survey,
+        effects: &mut Vec<Effect>,
+    ) -> Option<Fatal> {
+        let own = self.own_report();
+        let witnesses = survey.running(self.cluster_id());
+        let (witness, older_copy) =
+            witnesses.filter(|peer| peer.lineage.fits(&own.lineage)).find_map(|peer| {
+                let known = PeerStates::from(peer.hello.peer_states.clone()?);
+                Some((peer, self.older_copy(peer.hello.member_id, known.of(self.options.id)?)?))
+            })?;
+        if !self.runs && survey.has_quorum(witness, None) {
+            return Some(older_copy);
+        }
+        self.withdraw(older_copy.to_string(), effects);
+        None
+    }
+
+    /// Compares the state that a peer knows of this member with the present one. The present one
+    /// was read later, so only a lost write to the disk can make it the older.
+    pub(super) fn older_copy(&self, peer: u64, known: &DurableState) -> Option<Fatal> {
+        let present = &self.replicated.as_ref()?.durable_state;
+        present.are_behind(known).then(|| advice::older_copy(self.options.id, peer, present, known))
+    }
+
+    /// Keeps the contacts to those that the applied members lack.
+    fn update_contacts(&mut self, effects: &mut Vec<Effect>) {
+        let listed = self.listed_urls();
+        if listed.is_empty() {
+            // Earlier versions stored no contacts when they joined.
+            return self.remember(self.options.listed.clone().into_iter(), effects);
+        }
+        let unlisted = self.contacts.iter().filter(|contact| !listed.contains(&contact.url));
+        self.set_contacts(unlisted.cloned().collect(), effects);
+    }
+
+    /// Doubts while a rival has a quorum, unless this side outranks it.
+    fn review_rivals(&mut self, own: &Report, survey: &Survey, effects: &mut Vec<Effect>) {
+        let mut rivals = survey.running(self.cluster_id()).filter(|peer| !peer.is_on_side_of(own));
+        let has_quorum = survey.has_quorum(own, Some(own)) || mutant!(ServeBesideRival);
+        let threat = rivals.clone().find(|rival| {
+            (survey.has_quorum(rival, None) || mutant!(YieldWithoutQuorum))
+                && !(has_quorum && (outranks(own, rival) || mutant!(ServeBesideRival)))
+        });
+        let is_forced = |rival: &Report| rival.lineage.shares_founding(&own.lineage);
+        if let Some(rival) = threat {
+            // The next start must find the rival before it serves.
+            let listed = self.listed_urls();
+            let unlisted = entries(&rival.members().members).filter(|it| !listed.contains(&it.url));
+            self.remember(unlisted, effects);
+            let why = advice::rival_with_quorum(rival, is_forced(rival));
+            effects.push(Effect::Warn(why.clone()));
+            self.rivalry = Some(Rivalry { why, calm_surveys: 0 });
+        } else if let Some(rivalry) = &mut self.rivalry {
+            rivalry.calm_surveys += 1;
+            if rivalry.calm_surveys >= CALM_SURVEYS {
+                self.rivalry = None;
+                effects.push(Effect::Wait("the other side has lost its quorum".to_owned()));
+            }
+        } else if let Some(rival) = rivals.find(|rival| !rival.has_withdrawn()) {
+            effects.push(Effect::Warn(advice::harmless_rival(rival, is_forced(rival))));
+        }
+    }
+}
+
+/// Returns whether one of two rivals with a quorum is surely the one that the operator wants. At
+/// most one of them outranks the other.
+///
+/// A force says so. And a cluster that still consists of its founders, who began without data, can
+/// only have a quorum beside another one if those founders were wiped: it is the accident.
+fn outranks(own: &Report, rival: &Report) -> bool {
+    own.lineage.supersedes(&rival.lineage)
+        || (rival.is_blank_founding() && !own.is_blank_founding())
+}

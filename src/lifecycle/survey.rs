@@ -1,0 +1,137 @@
+//! Survey: the reports of all members that one member can reach, and the sides that they form.
+
+use std::{collections::BTreeMap, sync::LazyLock};
+
+use super::Lineage;
+use crate::{
+    machine,
+    proto::{FoundingHello, FoundingRecord, Member, Members},
+};
+
+/// Maximum number of URLs in a survey, because each report can name further ones.
+const MAX_URLS: usize = 128;
+
+/// Answer of a member to a survey.
+#[derive(Debug, Clone)]
+pub struct Report {
+    pub(super) hello: FoundingHello,
+    /// Members that its flags list, if it was asked for them and its version reports them.
+    pub(super) list: Option<FoundingRecord>,
+    pub(super) lineage: Lineage,
+}
+
+impl Report {
+    /// Reads an answer. Earlier versions send no lineage, so their bindings stand in for it.
+    pub fn new(hello: FoundingHello, list: Option<FoundingRecord>) -> Self {
+        let mut lineage = Lineage::parse(&hello.lineage).unwrap_or_default();
+        if let Some(members) = &hello.members {
+            lineage.adopt(members);
+        }
+        Self { hello, list, lineage }
+    }
+
+    pub(super) fn members(&self) -> &Members {
+        static NONE: LazyLock<Members> = LazyLock::new(Members::default);
+        self.hello.members.as_ref().unwrap_or(&NONE)
+    }
+
+    /// Returns whether the member takes no part for the rest of its start.
+    pub(super) fn has_withdrawn(&self) -> bool {
+        self.hello.incarnation == 0
+    }
+
+    /// Returns whether the member's log has removed the member `id`. An interrupted force may have
+    /// applied a removal that no quorum has committed, so a withdrawn member does not count.
+    pub(super) fn has_removed(&self, id: u64) -> bool {
+        !self.has_withdrawn() && self.members().removed_ids.contains(&id)
+    }
+
+    /// Returns whether the cluster was founded without data, and still has exactly its founders.
+    pub(super) fn is_blank_founding(&self) -> bool {
+        let as_listed = |member: &Member| Member {
+            id: member.id,
+            name: member.name.clone(),
+            peer_url: member.peer_url.clone(),
+            more_peer_urls: member.more_peer_urls.clone(),
+            ..Member::default()
+        };
+        let Members { cluster_id, members, removed_ids, origin, .. } = self.members();
+        let founders = Members {
+            cluster_id: *cluster_id,
+            members: members.iter().map(as_listed).collect(),
+            removed_ids: removed_ids.clone(),
+            ..Members::default()
+        };
+        machine::with_origin(founders, &[]).origin == origin
+    }
+
+    pub(super) fn is_on_side_of(&self, other: &Self) -> bool {
+        self.hello.cluster_id == other.hello.cluster_id && self.lineage.fits(&other.lineage)
+    }
+}
+
+/// Reason why a URL gave no report.
+#[derive(Debug, Clone)]
+pub struct Unanswered {
+    /// Description of the failure.
+    pub why: String,
+    /// Whether a member answered that has no protocol in common with this one.
+    pub is_stranger: bool,
+}
+
+/// Answers to one round of questions, by URL.
+#[derive(Debug, Clone, Default)]
+pub struct Survey(BTreeMap<String, Result<Report, Unanswered>>);
+
+impl Survey {
+    /// Adds the answer from a URL.
+    pub fn add(&mut self, url: String, answer: Result<Report, Unanswered>) {
+        self.0.insert(url, answer);
+    }
+
+    pub(super) fn has_asked(&self, url: &str) -> bool {
+        self.0.contains_key(url)
+    }
+
+    /// Returns the number of URLs that may still be asked.
+    pub(super) fn room(&self) -> usize {
+        MAX_URLS.saturating_sub(self.0.len())
+    }
+
+    pub(super) fn answer(&self, url: &str) -> Option<Result<&Report, &Unanswered>> {
+        self.0.get(url).map(Result::as_ref)
+    }
+
+    /// Returns the report from a URL, if it comes from a member of a cluster.
+    pub(super) fn running_at(&self, url: &str) -> Option<&Report> {
+        self.answer(url)?.ok().filter(|report| report.hello.cluster_id != 0)
+    }
+
+    /// Returns the reports of the members of this cluster, or of any cluster.
+    pub(super) fn running(&self, cluster_id: Option<u64>) -> impl Iterator<Item = &Report> + Clone {
+        self.0.values().flatten().filter(move |report| {
+            report.hello.cluster_id != 0
+                && cluster_id.is_none_or(|cluster_id| report.hello.cluster_id == cluster_id)
+        })
+    }
+
+    /// Returns the reports that fit this one.
+    pub(super) fn side_of(&self, member: &Report) -> impl Iterator<Item = &Report> + Clone {
+        self.running(None).filter(|report| report.is_on_side_of(member))
+    }
+
+    /// Returns whether a majority of the voters on a member's side has answered, or is `asker`.
+    ///
+    /// Members that doubt because of a rival count too. Otherwise two sides that have stopped for
+    /// each other would both go on again.
+    pub(super) fn has_quorum(&self, member: &Report, asker: Option<&Report>) -> bool {
+        let side = self.side_of(member).chain(asker);
+        let Some(newest) = side.clone().max_by_key(|report| report.hello.applied_index) else {
+            return false;
+        };
+        let voters = machine::conf_state(newest.members()).voters;
+        let present = side.filter(|report| !report.has_withdrawn());
+        let has_answered = |id: &&u64| present.clone().any(|it| it.hello.member_id == **id);
+        voters.iter().filter(has_answered).count() > voters.len() / 2
+    }
+}

@@ -1,0 +1,162 @@
+//! Task that surveys the other members for the [`Lifecycle`], and carries out its calls to them.
+
+use std::{
+    collections::{BTreeSet, VecDeque},
+    sync::Arc,
+    time::Duration,
+};
+
+use futures_util::future::join_all;
+use tokio::time::{sleep, timeout};
+
+use crate::{
+    config::is_https,
+    error::Fatal,
+    lifecycle::{Effect, Event, Lifecycle, Report, Survey, Unanswered},
+    node::{Parts, handle::Running},
+    proto::{FoundingHello, FoundingRecord, JoinRequest},
+    transport::CallError,
+};
+
+/// Pause between two surveys until this member runs.
+const FORMING_PAUSE: Duration = Duration::from_millis(100);
+
+/// Pause between two surveys from then on. It is half the default election timeout, so that a
+/// member that missed a peer at its start asks again before it votes.
+const RUNNING_PAUSE: Duration = Duration::from_millis(500);
+
+/// Maximum time for an answer to the first survey of a member with data. When all members start at
+/// once, the cluster must not wait for itself.
+pub const FIRST_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Maximum time for an answer to any other survey.
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Asks the other members on behalf of this member's lifecycle.
+pub(in crate::node) struct Surveyor {
+    pub parts: Arc<Parts>,
+}
+
+impl Surveyor {
+    /// Surveys the others whenever that may change something.
+    pub async fn keep_surveying(&self) -> Result<(), Fatal> {
+        loop {
+            let Ok(running) = self.parts.handle.joined() else {
+                self.survey(TIMEOUT).await?;
+                sleep(FORMING_PAUSE).await;
+                continue;
+            };
+            let wanted =
+                timeout(RUNNING_PAUSE, self.parts.lifecycle.survey_wanted.notified()).await;
+            if wanted.is_ok()
+                || !is_settled(&running)
+                || self.parts.lifecycle.ask(Lifecycle::is_watchful)
+            {
+                self.survey(TIMEOUT).await?;
+            }
+        }
+    }
+
+    /// Makes one survey, and carries out everything that follows from it.
+    pub async fn survey(&self, time_limit: Duration) -> Result<(), Fatal> {
+        let mut survey = Survey::default();
+        let mut urls = self.parts.lifecycle.ask(|lifecycle| lifecycle.to_ask(&survey));
+        if let Ok(running) = self.parts.handle.joined() {
+            // A peer may be at another URL than the listed one.
+            let peers = running.directory.peers().into_iter();
+            urls.extend(peers.flat_map(|(id, _)| running.directory.peer_urls(id)));
+        }
+        while !urls.is_empty() {
+            let answers =
+                join_all(urls.iter().map(|url| self.ask_for_report(url, time_limit))).await;
+            urls.into_iter().zip(answers).for_each(|(url, answer)| survey.add(url, answer));
+            urls = self.parts.lifecycle.ask(|lifecycle| lifecycle.to_ask(&survey));
+        }
+
+        let mut effects = VecDeque::from(self.parts.lifecycle.handle(Event::Surveyed(survey))?);
+        while let Some(effect) = effects.pop_front() {
+            if let Some(answer) = self.carry_out(effect).await? {
+                effects.extend(self.parts.lifecycle.handle(answer)?);
+            }
+        }
+        Ok(())
+    }
+
+    async fn carry_out(&self, effect: Effect) -> Result<Option<Event>, Fatal> {
+        match effect {
+            Effect::Run => self.parts.run(self.parts.lifecycle.take_opened()?)?,
+            Effect::Learn(members) => {
+                // A member that lags behind may lack the leader's URL. One that has a leader gets
+                // the members from it.
+                let running = self.parts.handle.joined().ok();
+                if let Some(running) = running.filter(|it| it.role.borrow().leader_id == 0) {
+                    running.directory.learn_from_peer(members);
+                }
+            }
+            Effect::AskToDecline(record, founders) => {
+                let declined = self.ask_to_decline(&record, founders).await;
+                return Ok(Some(Event::Declined(record, declined)));
+            }
+            Effect::AskToBind(url, incarnation) => {
+                let request = JoinRequest { member_id: self.parts.config.id, incarnation };
+                let answer =
+                    self.parts.client.join(&url, &request).await.map_err(|it| it.to_string());
+                return Ok(Some(Event::BindAnswered(url, answer)));
+            }
+            _ => {}
+        }
+        Ok(None)
+    }
+
+    async fn ask_for_report(&self, url: &str, time_limit: Duration) -> Result<Report, Unanswered> {
+        let question = async {
+            let hello = match self.hello(url).await {
+                // An older copy may be from before the members changed to https.
+                Err(refusal @ CallError::Refused { status: 400, .. }) if !is_https(url) => {
+                    self.hello(&url.replacen("http", "https", 1)).await.map_err(|_| refusal)?
+                }
+                answer => answer?,
+            };
+            // Only founders that wait for all others compare their lists.
+            let list = if hello.members.is_none() {
+                self.parts.client.founders(url).await.ok()
+            } else {
+                None
+            };
+            Ok(Report::new(hello, list))
+        };
+        let answer = timeout(time_limit, question).await;
+        let answer = answer.unwrap_or_else(|_| Err(CallError::Failed("no answer".to_owned())));
+        answer.map_err(|error| Unanswered {
+            why: error.to_string(),
+            is_stranger: error.is_stranger(),
+        })
+    }
+
+    /// Asks for a report. A running member introduces itself, so that a rival can ask back.
+    async fn hello(&self, url: &str) -> Result<FoundingHello, CallError> {
+        match self.parts.handle.joined() {
+            Ok(running) => self.parts.client.hello_from(url, &running.directory).await,
+            Err(_) => self.parts.client.hello(url).await,
+        }
+    }
+
+    /// Returns the founders that have promised never to take part in the cluster of a record.
+    async fn ask_to_decline(
+        &self,
+        record: &FoundingRecord,
+        founders: BTreeSet<(u64, String)>,
+    ) -> BTreeSet<u64> {
+        let questions = founders.into_iter().map(|(id, url)| async move {
+            let answer = self.parts.client.decline(&url, record).await;
+            answer.is_ok_and(|hello| hello.member_id == id).then_some(id)
+        });
+        join_all(questions).await.into_iter().flatten().collect()
+    }
+}
+
+/// Returns whether this member has a leader, and all its peers have admitted its streams.
+fn is_settled(running: &Running) -> bool {
+    let is_linked = |(id, _): &(u64, String)| running.directory.connected_for(*id).is_some();
+    running.role.borrow().leader_id != 0 && running.directory.peers().iter().all(is_linked)
+}
