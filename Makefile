@@ -11,6 +11,8 @@ PROOF := $(TARGET_DIR)/$(PROFILE_DIR)/metastore-proof
 COMPARE := $(TARGET_DIR)/$(PROFILE_DIR)/metastore-compare
 FUZZ := $(TARGET_DIR)/$(PROFILE_DIR)/metastore-fuzz
 SEEDS ?= 500
+DEPTH ?= 3
+WALKS ?= 100000
 MINUTES ?= 1
 CUTS ?= 10
 ROUNDS ?= 20
@@ -54,7 +56,7 @@ export PROTOC ?= /opt/homebrew/opt/protobuf@21/bin/protoc
 endif
 endif
 
-.PHONY: help run cluster build release test suites clients statements kubernetes products verify fix sim mutants bench chaos powercut diskfaults upgrade fixtures abuse fuzz clean deps
+.PHONY: help run cluster build release test suites clients statements kubernetes products verify fix sim lifecycle mutants bench chaos powercut diskfaults upgrade fixtures abuse fuzz clean deps
 
 help: ## list all targets
 	@grep -E '^[a-z]+:.*##' Makefile | sed 's/:.*## /	/' | expand -t 10
@@ -119,6 +121,9 @@ fix: deps ## format, and apply clippy's automatic fixes
 
 sim: deps ## simulate SEEDS=n clusters, or only the one with SEED=x
 	SIM_SEEDS=$(SEEDS) $(if $(SEED),SIM_SEED=$(SEED)) $(CARGO) test --test sim -- --nocapture
+
+lifecycle: deps ## explore the life of members: every order of DEPTH=n actions, and WALKS=n random walks
+	LIFECYCLE_DEPTH=$(DEPTH) LIFECYCLE_WALKS=$(WALKS) $(CARGO) test --test lifecycle -- --nocapture
 
 mutants: deps ## mutation testing: check that the tests find each seeded bug (MUTANTS=Name,... for some)
 	$(CARGO) test --features mutants --example mutants -- \

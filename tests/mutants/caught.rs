@@ -13,6 +13,8 @@
 mod comparison;
 #[path = "../corruption_alarm.rs"]
 mod corruption_alarm;
+#[path = "../lifecycle/main.rs"]
+mod lifecycle;
 #[path = "../machine_model/main.rs"]
 mod machine_model;
 #[path = "../machine_scripts.rs"]
@@ -66,6 +68,7 @@ const ONLY: &str = "MUTANTS";
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Check {
     Simulator,
+    Lifecycle,
     MachineModel,
     MachineScripts,
     ReplicaScripts,
@@ -78,8 +81,9 @@ enum Check {
 }
 
 impl Check {
-    const ALL: [Self; 10] = [
+    const ALL: [Self; 11] = [
         Self::Simulator,
+        Self::Lifecycle,
         Self::MachineModel,
         Self::MachineScripts,
         Self::ReplicaScripts,
@@ -95,6 +99,7 @@ impl Check {
     fn filter(self) -> &'static str {
         match self {
             Self::Simulator => "simulator_runs_until_a_seed_fails",
+            Self::Lifecycle => "lifecycle::the_rules_hold_in_every_order_of_actions",
             Self::MachineModel => "machine_model::the_state_machine_in_memory_matches_the_model",
             Self::MachineScripts => "machine_scripts::",
             Self::ReplicaScripts => "replica_scripts::",
@@ -110,6 +115,7 @@ impl Check {
     fn name(self) -> &'static str {
         match self {
             Self::Simulator => "simulator",
+            Self::Lifecycle => "lifecycle",
             Self::MachineModel => "machine_model",
             Self::MachineScripts => "machine_scripts",
             Self::ReplicaScripts => "replica_scripts",
@@ -151,6 +157,12 @@ impl Check {
             | Mutant::ForgetWhatWasHeard
             | Mutant::ProposeUnknown
             | Mutant::NoFlowControl => Self::ReplicaScripts,
+            Mutant::ServeBesideRival
+            | Mutant::YieldWithoutQuorum
+            | Mutant::ObeyRivalsRemoval
+            | Mutant::RefuseForceBesideRival
+            | Mutant::RefuseRepeatedForce
+            | Mutant::DisownBinding => Self::Lifecycle,
             Mutant::CorruptWithoutMajority => Self::Comparison,
             Mutant::ServeDespiteCorruption => Self::MarkedCorrupt,
             Mutant::AnswerBeforeApplied => Self::OwnWrites,

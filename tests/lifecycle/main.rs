@@ -1,0 +1,182 @@
+//! Model of the life of three to five members, which drives the real `Lifecycle`.
+//!
+//! One test tries every sequence of operators' actions up to a depth, and every crash between two
+//! durable steps of each. Another takes long random walks, in which nothing settles between the
+//! actions. `make lifecycle` goes deeper than `make test`.
+
+mod actions;
+mod raft;
+mod rules;
+mod world;
+
+use std::{
+    cell::RefCell,
+    panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
+};
+
+use metastore::proto::{Member, Members};
+use rand::{RngExt as _, SeedableRng as _};
+use rand_chacha::ChaCha8Rng;
+
+use actions::Action;
+use world::World;
+
+/// Machines, founders, and whether all founders must agree.
+const SHAPES: [(usize, usize, bool); 6] =
+    [(3, 3, false), (3, 1, false), (5, 3, false), (5, 5, false), (3, 3, true), (4, 2, true)];
+
+/// Number of steps in a random walk.
+const STEPS: usize = 60;
+
+fn setting(variable: &str, default: u64) -> u64 {
+    std::env::var(variable).map_or(default, |text| text.parse().expect("a number"))
+}
+
+/// Returns a cluster that has grown to all machines. Each has a copy of its disk from before the
+/// last writes.
+fn grown(mut world: World) -> World {
+    for at in 0..world.founders.members.len() {
+        world.act(Action::Start, at);
+    }
+    world.settle();
+    for at in world.founders.members.len()..world.machines.len() {
+        assert!(world.act(Action::Add, at));
+        world.settle();
+    }
+    let members = world.data_mut(0).members();
+    let unbound = |member: &Member| Member { incarnation: 0, ..member.clone() };
+    let members = members.members.iter().map(unbound).collect();
+    world.imported = Members { members, ..world.founders.clone() };
+    world.all().for_each(|at| world.copy_disk(at));
+    world.settle();
+    assert!(world.all().all(|at| world.serves(at)), "every member of a sound cluster serves");
+    world
+}
+
+/// Returns the worlds to begin with: empty machines, a running cluster and a stopped one.
+fn beginnings((machines, founders, is_unanimous): (usize, usize, bool)) -> [World; 3] {
+    let empty = World::new(machines, founders, is_unanimous);
+    let running = grown(empty.clone());
+    let mut stopped = running.clone();
+    stopped.machines.iter_mut().for_each(|machine| machine.process = None);
+    [empty, running, stopped]
+}
+
+/// Checks a settled world as it is, and after all its members have come together.
+fn check(world: &World) {
+    world.check();
+    let is_apart = |at: usize| {
+        let machine = &world.machines[at];
+        machine.is_cut_off || (machine.process.is_none() && world.data(at).is_some())
+    };
+    if world.all().any(is_apart) {
+        let mut world = world.clone();
+        world.reunite();
+        world.settle();
+        world.check();
+    }
+}
+
+/// Runs a part of the model, and prints the steps that led to a failure.
+fn traced<T>(run: impl FnOnce(&RefCell<Vec<String>>) -> T) -> T {
+    let trace = RefCell::default();
+    catch_unwind(AssertUnwindSafe(|| run(&trace))).unwrap_or_else(|failure| {
+        println!("after: {}", trace.borrow().join(", "));
+        resume_unwind(failure)
+    })
+}
+
+/// Tries every action, and so on to a depth. Returns the number of worlds that it has checked.
+fn explore(before: &World, depth: u64, trace: &RefCell<Vec<String>>) -> u64 {
+    let mut checked = 0;
+    for (action, at) in before.all().flat_map(|at| Action::ALL.map(|action| (action, at))) {
+        trace.borrow_mut().push(format!("{action:?} {at}"));
+        let mut world = before.clone();
+        if world.act(action, at) {
+            world.settle();
+            before.check_interruptions(action, at, &world);
+            check(&world);
+            checked += 1;
+            if depth > 1 && !world.is_lost {
+                checked += explore(&world, depth - 1, trace);
+            }
+        }
+        trace.borrow_mut().pop();
+    }
+    checked
+}
+
+#[test]
+fn the_rules_hold_in_every_order_of_actions() {
+    let depth = setting("LIFECYCLE_DEPTH", 2);
+    for shape in SHAPES {
+        for (number, world) in beginnings(shape).iter().enumerate() {
+            let checked = traced(|trace| {
+                trace.borrow_mut().push(format!("beginning {number} of {shape:?}"));
+                explore(world, depth, trace)
+            });
+            println!("{shape:?}, beginning {number}: {checked} worlds");
+            assert!(checked > 0);
+        }
+    }
+}
+
+/// Takes one random step. Surveys and writes of single members come in any order.
+fn step(world: &mut World, dice: &mut ChaCha8Rng) -> String {
+    let at = dice.random_range(world.all());
+    let name = match dice.random_range(0..20) {
+        0..5 => {
+            world.survey(at);
+            "Survey"
+        }
+        5..8 => {
+            world.write_through(at);
+            "Write"
+        }
+        8..10 => {
+            world.act(Action::Start, at);
+            "Start"
+        }
+        10 => {
+            world.copy_disk(at);
+            "Copy"
+        }
+        11 => {
+            world.machines[at].fuse = Some(dice.random_range(0..4));
+            "Fuse"
+        }
+        12 => {
+            world.settle();
+            "Settle"
+        }
+        _ => {
+            let action = Action::ALL[dice.random_range(0..Action::ALL.len())];
+            world.act(action, at);
+            return format!("{action:?} {at}");
+        }
+    };
+    format!("{name} {at}")
+}
+
+#[test]
+fn the_rules_hold_on_random_walks() {
+    let beginnings: Vec<World> = SHAPES.into_iter().flat_map(beginnings).collect();
+    let walks = setting("LIFECYCLE_WALKS", 2_000);
+    let mut sound = 0;
+    for seed in 0..walks {
+        let mut dice = ChaCha8Rng::seed_from_u64(seed);
+        let mut world = beginnings[seed as usize % beginnings.len()].clone();
+        traced(|trace| {
+            trace.borrow_mut().push(format!("seed {seed}"));
+            for _ in 0..dice.random_range(1..=STEPS) {
+                let step = step(&mut world, &mut dice);
+                trace.borrow_mut().push(step);
+            }
+            world.machines.iter_mut().for_each(|machine| machine.fuse = None);
+            world.settle();
+            check(&world);
+        });
+        sound += u64::from(!world.is_lost);
+    }
+    assert!(sound > walks / 2, "the rules were checked on only {sound} of {walks} walks");
+}

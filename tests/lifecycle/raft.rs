@@ -1,0 +1,161 @@
+//! Raft, reduced to what a lifecycle can spoil: an election and a commit are one step, and happen
+//! among the members that admit each other's streams. The simulator covers the rest of raft.
+
+use std::sync::Arc;
+
+use metastore::{
+    lifecycle::Event,
+    machine,
+    proto::{JoinResponse, Member, Members, join_response::Refusal},
+};
+
+use super::world::{Entry, World, machine_at, url};
+
+impl World {
+    /// Opens a stream as the peer port does. Returns whether the member `id` reads it.
+    fn open_stream(&mut self, from: usize, to: usize, id: u64) -> bool {
+        if !self.reaches(from, to) || !self.takes_part(from) {
+            return false;
+        }
+        let sender = self.data(from).expect("a member").clone();
+        self.deliver(to, Event::Called(sender.identity.cluster_id, url(from)));
+        let Some(receiver) = self.data(to).filter(|_| self.takes_part(to)) else { return false };
+        if (receiver.identity.cluster_id, receiver.identity.member_id)
+            != (sender.identity.cluster_id, id)
+        {
+            return false;
+        }
+        // A receiver that does not know the sender yet asks its peers, so that is no obstacle.
+        let members = receiver.members();
+        let sender_id = sender.identity.member_id;
+        let bound = machine::member(&members, sender_id).map_or(0, |member| member.incarnation);
+        let is_member = !members.removed_ids.contains(&sender_id)
+            && [0, sender.identity.incarnation].contains(&bound);
+        let known = receiver.peer_states.of(sender_id).copied();
+        let lineage = self.lifecycle(from).lineage().clone();
+        let admitted = self.decide(to, |it, effects| it.admit(&lineage, is_member, effects));
+        if admitted != Some(true) || !is_member {
+            return false;
+        }
+        for (id, incarnation) in &sender.met {
+            self.data_mut(to).met.entry(*id).or_insert(*incarnation);
+        }
+        let outdated = known.filter(|known| sender.durable_state().are_behind(known));
+        if let Some(known) = outdated {
+            self.deliver(from, Event::Outdated(id, known));
+        }
+        outdated.is_none()
+    }
+
+    /// Returns the members that exchange messages with a candidate and would vote for it.
+    fn followers(&mut self, leader: usize, members: &Members) -> Vec<(usize, Member)> {
+        let own = self.data(leader).expect("a member").identity.member_id;
+        let mut peers: Vec<_> = members.members.iter().filter(|it| it.id != own).collect();
+        // The second round is for streams that open again because the lineage has grown.
+        for _ in 0..2 {
+            peers.retain(|peer| {
+                let at = machine_at(&peer.peer_url);
+                self.open_stream(leader, at, peer.id) && self.open_stream(at, leader, own)
+            });
+        }
+        let length = |at: usize| self.data(at).map_or(0, |data| data.log.len());
+        let peers = peers.into_iter().map(|peer| (machine_at(&peer.peer_url), peer.clone()));
+        peers.filter(|(at, _)| self.takes_part(*at) && length(*at) <= length(leader)).collect()
+    }
+
+    /// Lets a member try to lead, and to commit an entry that changes the members like this.
+    /// Returns whether it acknowledges the entry.
+    pub fn commit(&mut self, leader: usize, change: impl FnOnce(&mut Members)) -> bool {
+        let Some(data) = self.data(leader).filter(|_| self.takes_part(leader)) else {
+            return false;
+        };
+        let own = data.identity.member_id;
+        let mut members = Members::clone(&data.members());
+        let voters = machine::conf_state(&members).voters;
+        let followers = self.followers(leader, &members);
+        let votes = 1 + followers.iter().filter(|(_, member)| !member.learner).count();
+        if !voters.contains(&own) || votes <= voters.len() / 2 || !self.takes_part(leader) {
+            return false;
+        }
+        let group: Vec<usize> = followers.iter().map(|(at, _)| *at).chain([leader]).collect();
+        self.is_lost |= group.iter().any(|at| self.data_mut(*at).is_older_copy);
+        let mut log = self.data_mut(leader).log.clone();
+        for at in &group {
+            let is_lost = self.is_lost;
+            let data = self.data_mut(*at);
+            assert!(
+                data.is_prefix_of(&log) || is_lost,
+                "rule 1: {leader} overwrites the log of {at}"
+            );
+            // A founder binds its incarnation only after the first write.
+            let own = members.members.iter_mut().find(|it| it.id == data.identity.member_id);
+            if let Some(own) = own.filter(|own| own.incarnation == 0 && data.log.len() > 1) {
+                own.incarnation = data.identity.incarnation;
+            }
+        }
+        let removed_before = members.removed_ids.len();
+        change(&mut members);
+        let removed = members.removed_ids.get(removed_before).copied();
+        log.push(Entry { serial: self.serial(), members: Arc::new(members) });
+        self.removals.extend(removed.map(|id| (id, log.clone())));
+        self.replicate(leader, &group, &log, removed);
+        true
+    }
+
+    fn replicate(&mut self, leader: usize, group: &[usize], log: &[Entry], removed: Option<u64>) {
+        let leader_id = self.data_mut(leader).identity.member_id;
+        for at in group {
+            let data = self.data_mut(*at);
+            data.log = log.to_vec();
+            let id = data.identity.member_id;
+            let durable_state = data.durable_state();
+            if *at != leader {
+                data.peer_states.learn(leader_id, &durable_state);
+                self.data_mut(leader).peer_states.learn(id, &durable_state);
+            }
+            if removed == Some(id) {
+                self.deliver(*at, Event::Removed);
+            }
+        }
+    }
+
+    /// Commits a write, which also promotes a learner that has received the data.
+    pub fn write_through(&mut self, leader: usize) -> bool {
+        let is_ready = |member: &&Member| {
+            let at = machine_at(&member.peer_url);
+            let data = self.data(at).filter(|data| data.identity.member_id == member.id);
+            member.learner && self.reaches(leader, at) && data.is_some_and(|it| !it.log.is_empty())
+        };
+        let members = self.data(leader).map(|data| data.members()).unwrap_or_default();
+        let ready = members.members.iter().find(is_ready).map(|member| member.id);
+        self.commit(leader, |members| {
+            for member in members.members.iter_mut().filter(|member| Some(member.id) == ready) {
+                member.learner = false;
+            }
+        })
+    }
+
+    /// Answers a joining member as the peer service does.
+    pub fn bind(&mut self, host: usize, id: u64, incarnation: u64) -> JoinResponse {
+        let refusal = |refusal: Refusal| JoinResponse { refusal: refusal.into(), members: None };
+        let members = self.data_mut(host).members();
+        let known = self.lifecycle(host).lineage().complete(&members);
+        match machine::member(&known, id).map(|member| member.incarnation) {
+            None => return refusal(Refusal::UnknownMember),
+            Some(bound) if bound == incarnation => {}
+            Some(0) => {
+                let bind = |members: &mut Members| {
+                    for member in members.members.iter_mut().filter(|member| member.id == id) {
+                        member.incarnation = incarnation;
+                    }
+                };
+                if !self.commit(host, bind) {
+                    return refusal(Refusal::Unavailable);
+                }
+            }
+            Some(_) => return refusal(Refusal::Bound),
+        }
+        let members = Members::clone(&self.data_mut(host).members());
+        JoinResponse { refusal: Refusal::None.into(), members: Some(members) }
+    }
+}

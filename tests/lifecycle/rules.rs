@@ -1,0 +1,163 @@
+//! The five rules of `metastore::lifecycle`, checked against the disks and not against its reports.
+
+use metastore::{
+    lifecycle::{Effect, Mark},
+    machine,
+};
+
+use super::{
+    actions::Action,
+    world::{Data, World, machine_at},
+};
+
+/// More durable steps than any start has.
+const MAX_STEPS: usize = 12;
+
+impl World {
+    /// Checks rules 3 and 4 on an effect.
+    pub fn check_effect(&self, at: usize, effect: &Effect) {
+        let machine = &self.machines[at];
+        let data = self.data(at).filter(|_| !self.is_lost);
+        let Some(data) = data else { return };
+        let text = match effect {
+            Effect::Leave => {
+                let mut own = self.removals.iter().filter(|(id, _)| *id == data.identity.member_id);
+                let is_removed = own.any(|(_, log)| data.is_prefix_of(log));
+                return assert!(is_removed, "rule 3: {at} ends, but its log has no such removal");
+            }
+            Effect::Refuse(fatal) => {
+                let is_forcing =
+                    machine.flags.force || machine.disk.stored.marks.contains(&Mark::Forcing);
+                let has_own_writes = data.log.len() > 1 && !data.is_older_copy;
+                assert!(is_forcing || !has_own_writes, "rule 3: {at} is refused: {fatal}");
+                fatal.to_string()
+            }
+            Effect::Warn(text) | Effect::Wait(text) => text.clone(),
+            _ => return,
+        };
+        let replaces = ["new id", "empty"].iter().any(|words| text.contains(words));
+        let is_safe = !text.contains("delete") && (!replaces || text.contains("keep"));
+        assert!(is_safe, "rule 4: {at} has data, and says: {text}");
+    }
+
+    /// Checks rules 1 to 4 on a settled world.
+    pub fn check(&self) {
+        if !self.is_lost {
+            self.check_one_side_acknowledges();
+            self.check_quorums_work();
+            self.check_copies_can_be_forced();
+        }
+    }
+
+    pub fn serves(&self, at: usize) -> bool {
+        self.takes_part(at) && self.clone().commit(at, |_| {})
+    }
+
+    fn check_one_side_acknowledges(&self) {
+        for first in self.all().filter(|at| self.takes_part(*at)) {
+            let mut world = self.clone();
+            if !world.commit(first, |_| {}) || world.is_lost {
+                continue;
+            }
+            let written = world.data_mut(first).clone();
+            // Sides can talk if one has the address of the other.
+            let members = written.members();
+            let known = members.members.iter().chain(&written.dismissed);
+            for second in known.map(|member| machine_at(&member.peer_url)) {
+                let is_rival = world.data(second).is_some_and(|data| {
+                    data.identity.cluster_id == written.identity.cluster_id
+                        && !written.is_prefix_of(&data.log)
+                });
+                let both = is_rival && world.reaches(first, second) && world.serves(second);
+                assert!(!both, "rule 1: {first} and {second} both acknowledge writes");
+            }
+        }
+    }
+
+    /// Returns whether two members could run raft together.
+    fn are_allies(one: &Data, other: &Data) -> bool {
+        let agrees = |(id, incarnation)| other.met.get(id).is_none_or(|it| it == incarnation);
+        one.identity.cluster_id == other.identity.cluster_id
+            && (one.is_prefix_of(&other.log) || other.is_prefix_of(&one.log))
+            && one.members().origin == other.members().origin
+            && one.met.iter().all(agrees)
+    }
+
+    /// Returns whether a majority of a member's voters is in its reach, on its side, and `counts`.
+    fn has_quorum(&self, at: usize, counts: impl Fn(usize) -> bool) -> bool {
+        let Some(own) = self.data(at).filter(|_| counts(at)) else { return false };
+        let members = own.members();
+        let is_present = |id: &&u64| {
+            let peer = machine_at(&machine::member(&members, **id).expect("a voter").peer_url);
+            let data = self.data(peer).filter(|data| data.identity.member_id == **id);
+            let is_ally =
+                |data: &Data| Self::are_allies(own, data) && data.log.len() <= own.log.len();
+            self.reaches(at, peer) && counts(peer) && data.is_some_and(is_ally)
+        };
+        let voters = machine::conf_state(&members).voters;
+        voters.contains(&own.identity.member_id)
+            && voters.iter().filter(is_present).count() > voters.len() / 2
+    }
+
+    /// Returns whether a member has the right to vote. An empty founder may have to wait for ever.
+    fn is_entitled(&self, at: usize) -> bool {
+        let machine = &self.machines[at];
+        let Some((data, process)) = self.data(at).zip(machine.process.as_ref()) else {
+            return false;
+        };
+        let is_empty =
+            data.members().origin == machine::with_origin(self.founders.clone(), &[]).origin;
+        !data.is_older_copy && machine.disk.stored.marks.is_empty() && (process.runs || !is_empty)
+    }
+
+    fn check_quorums_work(&self) {
+        for at in self.all().filter(|at| self.has_quorum(*at, |it| self.is_entitled(it))) {
+            let own = self.data(at).expect("a member");
+            let in_reach = self.all().filter(|other| self.reaches(at, *other));
+            let is_rival = |other: usize| {
+                self.has_quorum(other, |_| true)
+                    && self.data(other).is_some_and(|data| !Self::are_allies(own, data))
+            };
+            let works = in_reach.clone().any(|other| is_rival(other) || self.serves(other));
+            assert!(works, "rule 2: {at} has the only quorum, and takes no write");
+        }
+    }
+
+    /// Checks that every copy can be forced, with all its entries. Only its own side has to stop for
+    /// that, or everyone if it is alone already.
+    fn check_copies_can_be_forced(&self) {
+        for at in self.all() {
+            let Some(own) = self.data(at).filter(|data| !data.log.is_empty()) else { continue };
+            let mut world = self.clone();
+            for other in self.all() {
+                let is_ally = self.data(other).is_some_and(|data| Self::are_allies(own, data));
+                if is_ally || own.members().members.len() == 1 {
+                    world.machines[other].process = None;
+                }
+            }
+            world.act(Action::Force, at);
+            let is_forced = world.serves(at) && own.is_prefix_of(&world.data_mut(at).log);
+            assert!(is_forced, "rule 4: the copy of {at} cannot be forced");
+        }
+    }
+
+    /// Checks rule 5: if an action makes a machine serve, then so it does with a crash after any of
+    /// its durable steps. `self` is the world before the action.
+    pub fn check_interruptions(&self, action: Action, at: usize, after: &Self) {
+        if after.is_lost || !after.serves(at) {
+            return;
+        }
+        for steps in 0..MAX_STEPS {
+            let mut world = self.clone();
+            world.machines[at].fuse = Some(steps);
+            world.act(action, at);
+            world.settle();
+            if world.machines[at].fuse.is_some() {
+                return;
+            }
+            world.settle();
+            let is_repeated = world.is_lost || world.serves(at);
+            assert!(is_repeated, "rule 5: {at} does not recover from a crash after {steps} steps");
+        }
+    }
+}

@@ -1,0 +1,361 @@
+//! Machines with disks and processes. Each process drives a real [`Lifecycle`].
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    sync::Arc,
+};
+
+use metastore::{
+    config::ClusterEntry,
+    lifecycle::{
+        Effect, Event, Lifecycle, Mark, Options, Plan, Replicated, Report, Stored, Survey,
+        Unanswered, forced_members,
+    },
+    machine,
+    proto::{Identity, LogPosition, Member, Members},
+    raftlog::{DurableState, PeerStates},
+};
+
+/// Cluster id that follows from the flags of the founders.
+const CLUSTER: u64 = 7;
+
+/// Committed log entry.
+#[derive(Debug, Clone)]
+pub struct Entry {
+    /// Number that no other entry has, except the first entry of an equal founding.
+    pub serial: u64,
+    /// Members after this entry.
+    pub members: Arc<Members>,
+}
+
+/// Log and state of a member.
+#[derive(Debug, Clone)]
+pub struct Data {
+    pub identity: Identity,
+    pub log: Vec<Entry>,
+    pub peer_states: PeerStates,
+    /// Incarnations that have exchanged messages with this member, directly or not.
+    pub met: BTreeMap<u64, u64>,
+    /// Members that this member's own force has removed.
+    pub dismissed: Vec<Member>,
+    /// Whether this is a copy that lacks entries which the member once had.
+    pub is_older_copy: bool,
+}
+
+impl Data {
+    pub fn new(identity: Identity, founders: Option<Members>) -> Self {
+        let first = founders.map(|founders| {
+            let origin = founders.origin.first_chunk().copied().map(u64::from_be_bytes);
+            Entry { serial: origin.unwrap_or(founders.cluster_id), members: Arc::new(founders) }
+        });
+        Self {
+            identity,
+            log: Vec::from_iter(first),
+            peer_states: PeerStates::default(),
+            met: BTreeMap::from([(identity.member_id, identity.incarnation)]),
+            dismissed: Vec::new(),
+            is_older_copy: false,
+        }
+    }
+
+    pub fn members(&self) -> Arc<Members> {
+        self.log.last().map(|entry| Arc::clone(&entry.members)).unwrap_or_default()
+    }
+
+    /// Returns the durable state. Every entry has a term of its own.
+    pub fn durable_state(&self) -> DurableState {
+        let length = self.log.len() as u64;
+        DurableState { term: length, vote: 0, last: LogPosition { index: length, term: length } }
+    }
+
+    /// Returns whether `log` continues this member's log.
+    pub fn is_prefix_of(&self, log: &[Entry]) -> bool {
+        self.log.len() <= log.len() && self.log.iter().zip(log).all(|(a, b)| a.serial == b.serial)
+    }
+
+    fn summary(&self) -> Replicated {
+        Replicated {
+            cluster_id: self.identity.cluster_id,
+            members: self.members(),
+            applied_index: self.log.len() as u64,
+            durable_state: self.durable_state(),
+            peer_states: Arc::new(self.peer_states.clone()),
+        }
+    }
+}
+
+#[derive(Debug, Clone, Default)]
+pub struct Disk {
+    pub stored: Stored,
+    pub data: Option<Data>,
+}
+
+#[derive(Debug, Clone)]
+pub struct Process {
+    pub lifecycle: Lifecycle,
+    /// Whether raft runs.
+    pub runs: bool,
+}
+
+#[derive(Debug, Clone)]
+pub struct Machine {
+    pub flags: Options,
+    pub disk: Disk,
+    pub process: Option<Process>,
+    /// Copy of the disk, with the flags of its time.
+    pub copy: Option<(Options, Disk)>,
+    /// Side of a network partition.
+    pub is_cut_off: bool,
+    /// Number of durable steps after which the process crashes, once.
+    pub fuse: Option<usize>,
+    /// Whether the process has crashed, so that its supervisor starts it again.
+    pub has_crashed: bool,
+}
+
+#[derive(Debug, Clone)]
+pub struct World {
+    pub machines: Vec<Machine>,
+    /// Members that the founders' flags list.
+    pub founders: Members,
+    /// Members of the etcd cluster that can be imported.
+    pub imported: Members,
+    /// Removals that a quorum has committed: the id, and the log up to the removal.
+    pub removals: Vec<(u64, Vec<Entry>)>,
+    /// Whether an older copy has voted because no witness was in reach. The manual lists that loss,
+    /// and no rule holds after it.
+    pub is_lost: bool,
+    pub has_been_forced: bool,
+    serial: u64,
+}
+
+pub fn url(machine: usize) -> String {
+    format!("http://{machine}:1")
+}
+
+/// Returns the index of the machine at a URL.
+pub fn machine_at(url: &str) -> usize {
+    usize::from(url.as_bytes()["http://".len()] - b'0')
+}
+
+pub fn listed(members: &Members) -> Vec<ClusterEntry> {
+    members.members.iter().map(|it| ClusterEntry { id: it.id, url: it.peer_url.clone() }).collect()
+}
+
+impl World {
+    /// Returns empty machines, of which the first have the flags of founders. The others have those
+    /// of members that nobody has added.
+    pub fn new(machines: usize, founders: usize, is_unanimous: bool) -> Self {
+        let member =
+            |at: usize| Member { id: at as u64 + 1, peer_url: url(at), ..Member::default() };
+        let members = (0..founders).map(member).collect();
+        let founders = Members { cluster_id: CLUSTER, members, ..Members::default() };
+        let machine = |at: usize| {
+            let mut listed = listed(&founders);
+            let plan = match at < listed.len() {
+                true if is_unanimous => Plan::Unanimous,
+                true => Plan::Majority(founders.clone()),
+                false => {
+                    listed.push(ClusterEntry { id: member(at).id, url: url(at) });
+                    Plan::Join
+                }
+            };
+            Machine {
+                flags: Options { id: member(at).id, listed, plan, force: false, seed: 0 },
+                disk: Disk::default(),
+                process: None,
+                copy: None,
+                is_cut_off: false,
+                fuse: None,
+                has_crashed: false,
+            }
+        };
+        Self {
+            machines: (0..machines).map(machine).collect(),
+            imported: founders.clone(),
+            founders,
+            removals: Vec::new(),
+            is_lost: false,
+            has_been_forced: false,
+            serial: 100,
+        }
+    }
+
+    pub fn all(&self) -> std::ops::Range<usize> {
+        0..self.machines.len()
+    }
+
+    /// Returns a number that differs from all earlier ones.
+    pub fn serial(&mut self) -> u64 {
+        self.serial += 1;
+        self.serial
+    }
+
+    pub fn data(&self, at: usize) -> Option<&Data> {
+        self.machines[at].disk.data.as_ref()
+    }
+
+    pub fn data_mut(&mut self, at: usize) -> &mut Data {
+        self.machines[at].disk.data.as_mut().expect("a member of a cluster")
+    }
+
+    /// Returns whether a process on one machine reaches a process on the other.
+    pub fn reaches(&self, from: usize, to: usize) -> bool {
+        let is_up = |at: usize| self.machines[at].process.is_some();
+        is_up(from) && is_up(to) && self.machines[from].is_cut_off == self.machines[to].is_cut_off
+    }
+
+    /// Returns whether raft runs on a machine, and is not suspended.
+    pub fn takes_part(&self, at: usize) -> bool {
+        let process = self.machines[at].process.as_ref();
+        process.is_some_and(|process| process.runs && process.lifecycle.doubt().is_none())
+    }
+
+    /// Returns the lifecycle of a running process, after showing it the log and the state.
+    pub fn lifecycle(&mut self, at: usize) -> &mut Lifecycle {
+        let Machine { disk, process, .. } = &mut self.machines[at];
+        let lifecycle = &mut process.as_mut().expect("a process").lifecycle;
+        if let Some(data) = &disk.data {
+            lifecycle.observe(data.summary());
+        }
+        lifecycle
+    }
+
+    /// Starts a process with the machine's flags. A running one is killed first.
+    pub fn start(&mut self, at: usize) {
+        let seed = self.serial() << 32;
+        let machine = &mut self.machines[at];
+        machine.has_crashed = false;
+        if machine.disk.stored.agreement.incarnation == 0 {
+            machine.disk.stored.agreement.incarnation = seed;
+        }
+        let options = Options { seed, ..machine.flags.clone() };
+        let replicated = machine.disk.data.as_ref().map(Data::summary);
+        let lifecycle = Lifecycle::new(options, machine.disk.stored.clone(), replicated);
+        machine.process = Some(Process { lifecycle, runs: false });
+        self.deliver(at, Event::Started);
+        self.survey(at);
+    }
+
+    /// Lets a process make a survey, if it runs.
+    pub fn survey(&mut self, at: usize) {
+        let Some(process) = &self.machines[at].process else { return };
+        let caller = self.data(at).filter(|_| process.runs).map(|data| data.identity.cluster_id);
+        let mut survey = Survey::default();
+        loop {
+            let urls = self.lifecycle(at).to_ask(&survey);
+            if urls.is_empty() {
+                return self.deliver(at, Event::Surveyed(survey));
+            }
+            for peer_url in urls {
+                let peer = machine_at(&peer_url);
+                let mut answer = Err(Unanswered { why: "down".to_owned(), is_stranger: false });
+                if self.reaches(at, peer) {
+                    if let Some(cluster_id) = caller {
+                        self.deliver(peer, Event::Called(cluster_id, url(at)));
+                    }
+                    let peer = self.lifecycle(peer);
+                    answer = Ok(Report::new(peer.hello(), Some(peer.list())));
+                }
+                survey.add(peer_url, answer);
+            }
+        }
+    }
+
+    pub fn deliver(&mut self, at: usize, event: Event) {
+        self.decide(at, |lifecycle, effects| lifecycle.handle(event, effects));
+    }
+
+    /// Lets a lifecycle decide, and carries out its effects. Returns `None` if its process has
+    /// ended, because then nobody gets the answer.
+    pub fn decide<T>(
+        &mut self,
+        at: usize,
+        decide: impl FnOnce(&mut Lifecycle, &mut Vec<Effect>) -> T,
+    ) -> Option<T> {
+        self.machines[at].process.as_ref()?;
+        let mut effects = Vec::new();
+        let answer = decide(self.lifecycle(at), &mut effects);
+        let mut effects = VecDeque::from(effects);
+        while self.machines[at].process.is_some() {
+            let Some(effect) = effects.pop_front() else { return Some(answer) };
+            self.check_effect(at, &effect);
+            self.carry_out(at, effect);
+        }
+        None
+    }
+
+    fn carry_out(&mut self, at: usize, effect: Effect) {
+        match effect {
+            Effect::Run => self.machines[at].process.as_mut().expect("a process").runs = true,
+            Effect::Refuse(_) | Effect::Leave => self.machines[at].process = None,
+            Effect::Learn(_) | Effect::Wait(_) | Effect::Warn(_) => {}
+            Effect::AskToBind(host, incarnation) => {
+                let answer = self.bind(machine_at(&host), self.machines[at].flags.id, incarnation);
+                self.deliver(at, Event::BindAnswered(host, Ok(answer)));
+            }
+            Effect::AskToDecline(record, founders) => {
+                let mut declined = BTreeSet::new();
+                for (id, peer_url) in founders {
+                    let peer = machine_at(&peer_url);
+                    let is_there = self.reaches(at, peer) && self.machines[peer].flags.id == id;
+                    if is_there && self.decide(peer, |it, to| it.decline(&record, to)) == Some(true)
+                    {
+                        declined.insert(id);
+                    }
+                }
+                self.deliver(at, Event::Declined(record, declined));
+            }
+            durable => {
+                self.burn_fuse(at, 0);
+                if self.machines[at].process.is_some() {
+                    self.write(at, durable);
+                    self.burn_fuse(at, 1);
+                }
+            }
+        }
+    }
+
+    /// Counts durable steps, and crashes the process once its fuse has burnt down.
+    fn burn_fuse(&mut self, at: usize, steps: usize) {
+        let machine = &mut self.machines[at];
+        machine.fuse = machine.fuse.map(|fuse| fuse - steps);
+        if machine.fuse == Some(0) {
+            machine.fuse = None;
+            machine.process = None;
+            machine.has_crashed = true;
+        }
+    }
+
+    fn write(&mut self, at: usize, effect: Effect) {
+        let serial = self.serial();
+        let Disk { stored, data } = &mut self.machines[at].disk;
+        match effect {
+            Effect::StoreAgreement(agreement) => stored.agreement = agreement,
+            Effect::StoreLineage(lineage) => stored.lineage = lineage,
+            Effect::StoreContacts(contacts) => stored.contacts = contacts,
+            Effect::Mark(mark) => {
+                assert!(mark != Mark::Superseded || self.has_been_forced, "nobody was forced");
+                stored.marks.insert(mark);
+            }
+            Effect::Unmark(mark) => assert!(stored.marks.remove(&mark), "{mark:?} is not set"),
+            Effect::FoundUnanimously(identity, record) => {
+                *data = Some(Data::new(identity, Some(machine::founding_members(&record))));
+            }
+            Effect::FoundByMajority(identity, founders) => {
+                *data = Some(Data::new(identity, Some(founders)));
+            }
+            Effect::Join(identity) => *data = Some(Data::new(identity, None)),
+            Effect::Force(identity, fork) => {
+                let data = data.as_mut().expect("only data can be forced");
+                data.identity = identity;
+                let former = data.members();
+                let members = Arc::new(forced_members(&former, &data.identity, &url(at), fork));
+                data.dismissed.extend(former.members.iter().cloned());
+                data.log.push(Entry { serial, members });
+                data.is_older_copy = false;
+                self.has_been_forced = true;
+            }
+            other => panic!("{other:?} is not durable"),
+        }
+    }
+}
