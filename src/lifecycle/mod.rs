@@ -33,7 +33,7 @@ mod survey;
 use std::{collections::BTreeSet, sync::Arc};
 
 use crate::{
-    config::ClusterEntry,
+    config::{ClusterEntry, is_https},
     error::Fatal,
     machine,
     proto::{self, FoundingHello, FoundingRecord, Identity, JoinResponse, Member, Members},
@@ -297,6 +297,11 @@ impl Lifecycle {
         urls.extend(flags.chain(contacts).chain(self.callers.iter().cloned()));
         for report in survey.running(self.cluster_id()) {
             urls.extend(report.members().members.iter().flat_map(Member::peer_urls));
+        }
+        // A report can end this member. So in a cluster with TLS it must come with a certificate.
+        let listed = self.listed_urls();
+        if !listed.is_empty() && listed.iter().all(|url| is_https(url)) {
+            urls.retain(|url| is_https(url));
         }
         let own = self.own_urls();
         let open = urls.into_iter().filter(|url| !own.contains(url) && !survey.has_asked(url));

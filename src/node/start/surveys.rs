@@ -61,11 +61,14 @@ impl Surveyor {
     pub async fn survey(&self, time_limit: Duration) -> Result<(), Fatal> {
         let mut survey = Survey::default();
         let mut urls = self.parts.lifecycle.ask(|lifecycle| lifecycle.to_ask(&survey));
-        if let Ok(running) = self.parts.handle.joined() {
-            // A peer may be at another URL than the listed one.
-            let peers = running.directory.peers().into_iter();
-            urls.extend(peers.flat_map(|(id, _)| running.directory.peer_urls(id)));
-        }
+        // A peer may be at another URL than the listed one.
+        let reached = match self.parts.handle.joined() {
+            Ok(running) => running.directory.peers(),
+            Err(_) => Vec::from_iter(self.parts.stored_reached_urls()),
+        };
+        urls.extend(
+            reached.into_iter().filter(|(id, _)| *id != self.parts.config.id).map(|it| it.1),
+        );
         while !urls.is_empty() {
             let answers =
                 join_all(urls.iter().map(|url| self.ask_for_report(url, time_limit))).await;
