@@ -149,6 +149,10 @@ impl Run<'_> {
         };
         survivors::grant_lease(&self.targets[0]).await?;
         let load = Load::start(&self.targets, options, self.figures)?;
+        // A follower forwards in batches only after its first write. Every round ends likewise.
+        for target in &self.targets {
+            survivors::serves_within(load.prober(), target, round::RECOVERY_LIMIT).await?;
+        }
         let lasts = Duration::from_secs(60 * self.options.minutes);
         self.rounds(&load, lasts).await?;
         self.finish(load).await

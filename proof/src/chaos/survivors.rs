@@ -22,16 +22,18 @@ use crate::{
 /// Name of the counter of members that have passed the check.
 pub const CHECKED: &str = "survivors served in time";
 
-/// Maximum time for a survivor to take a write and a keep-alive once all follow the same leader.
-const SERVICE_LIMIT: Duration = Duration::from_millis(1_200);
+/// Number of writes and keep-alives that each survivor must take. One would not do, because the
+/// first write to a new leader bypasses the queue for batches.
+const PROBES: usize = 3;
 
-/// Time for the same on the leader above which the machine is too busy to judge the followers.
-const BUSY_LEADER: Duration = Duration::from_millis(400);
+/// Maximum time for a survivor to take them once all follow the same leader.
+/// A follower gets twice the leader's time on top, which shows how busy the machine is.
+const SERVICE_LIMIT: Duration = Duration::from_millis(1_200);
 
 /// Number of writes that each survivor gets right after the fault, and the pause between them. They
 /// occupy all of its calls to a leader that has fallen silent.
 const EARLY_WRITES: u32 = 6;
-const EARLY_PAUSE: Duration = Duration::from_millis(30);
+const EARLY_PAUSE: Duration = Duration::from_millis(40);
 
 /// The lease that the checks renew. It has no keys, and outlasts every round.
 const LEASE: LeaseGrantRequest = LeaseGrantRequest { id: 1, ttl: 3_600 };
@@ -57,14 +59,12 @@ impl Survivors {
             return Ok(());
         }
         let mut early_writes = JoinSet::new();
-        for turn in 0..EARLY_WRITES {
+        for _ in 0..EARLY_WRITES {
             for member in self.members.iter().copied() {
                 let prober = self.prober.clone();
-                early_writes.spawn(async move {
-                    sleep(turn * EARLY_PAUSE).await;
-                    prober.write(&member).await
-                });
+                early_writes.spawn(async move { prober.write(&member).await });
             }
+            sleep(EARLY_PAUSE).await;
         }
         self.judge().await?;
         // Every write must be recorded, because it may take effect.
@@ -78,17 +78,20 @@ impl Survivors {
             let elected = within(RECOVERY_LIMIT, "a leader", async || self.common_leader().await);
             let Ok((leader, term)) = elected.await else { break };
             let times = self.times_to_serve().await?;
-            let late: Vec<_> = times.iter().filter(|(_, took)| *took > SERVICE_LIMIT).collect();
+            let on_leader = times.iter().find(|(id, _)| *id == leader).map(|(_, took)| *took);
+            // A stalled machine excuses any delay, and so does another election below. The check is
+            // then repeated.
+            let Some(on_leader) = on_leader.filter(|took| *took <= SERVICE_LIMIT) else { continue };
+            let limit = SERVICE_LIMIT + 2 * on_leader;
+            let late: Vec<_> = times.iter().filter(|(_, took)| *took > limit).collect();
             if late.is_empty() {
                 self.figures.count(CHECKED, times.len() as u64);
                 return Ok(());
             }
-            // Another election or a stalled machine excuses the delay, and the check is repeated.
-            let is_busy = times.iter().any(|(id, took)| *id == leader && *took > BUSY_LEADER);
-            if !is_busy && self.common_leader().await == Some((leader, term)) {
+            if self.common_leader().await == Some((leader, term)) {
                 self.figures.violation(format!(
                     "during {fault}, member {leader} led and served, but these members took more \
-                     than {SERVICE_LIMIT:?} for a write and a keep-alive: {late:?}"
+                     than {limit:?} for {PROBES} writes and keep-alives: {late:?}"
                 ));
                 return Ok(());
             }
@@ -111,15 +114,19 @@ impl Survivors {
         common.filter(|(leader, _)| self.members.iter().any(|member| member.id == *leader))
     }
 
-    /// Returns the id of each survivor, and its time until it has taken a write and a keep-alive.
+    /// Returns the id of each survivor, and its time for all [`PROBES`].
     async fn times_to_serve(&self) -> Result<Vec<(u64, Duration)>> {
         let start = Instant::now();
         let mut probes = JoinSet::new();
         for member in self.members.iter().copied() {
             let prober = self.prober.clone();
             probes.spawn(async move {
-                let served = serves_within(&prober, &member, RECOVERY_LIMIT).await;
-                served.map(|_| (member.id, start.elapsed()))
+                for _ in 0..PROBES {
+                    if !serves_within(&prober, &member, RECOVERY_LIMIT).await? {
+                        break;
+                    }
+                }
+                Ok((member.id, start.elapsed()))
             });
         }
         probes.join_all().await.into_iter().collect()
