@@ -74,6 +74,11 @@ impl Handle {
         }
     }
 
+    /// Returns whether this member runs, but takes no part in its cluster because it doubts its data.
+    pub fn is_in_doubt(&self) -> bool {
+        self.joined().is_ok_and(|running| running.inbox.suspension().is_some())
+    }
+
     /// Waits until this member [is not joining](Self::is_joining). Returns `false` if the node stops
     /// first.
     pub async fn until_joined(&self) -> bool {

@@ -384,6 +384,19 @@ fn a_sole_voter_does_not_campaign_again_while_its_first_entry_is_written() {
 }
 
 #[test]
+fn a_suspended_sole_voter_gives_up_its_lead_until_the_suspension_ends() {
+    let mut rig = Rig::found(1);
+    for (is_suspended, leader) in [(false, 1), (true, 0), (false, 1)] {
+        rig.handle(Event::Suspend(is_suspended));
+        for _ in 0..4 * rig.replica.options.election_ticks {
+            rig.handle(Event::Tick);
+            rig.settle();
+        }
+        assert_eq!(rig.replica.status().role.leader_id, leader);
+    }
+}
+
+#[test]
 fn a_snapshot_that_contradicts_a_committed_entry_is_dropped() {
     let mut rig = Rig::found(3);
     let mut snapshot = message(MessageType::MsgSnapshot, 3);

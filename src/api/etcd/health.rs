@@ -1,20 +1,21 @@
 //! gRPC's health service. This member is reported as serving while it knows a leader, unless the
-//! CORRUPT alarm names it or it is still joining. Started as etcd, it needs no leader, because it
-//! still answers serializable reads.
+//! CORRUPT alarm names it, it is still joining, or it is in doubt. Started as etcd, it needs no
+//! leader, because it still answers serializable reads.
 
-use std::pin::Pin;
+use std::{pin::Pin, time::Duration};
 
 use futures_util::{Stream, stream};
+use tokio::time::timeout;
 use tonic::{Request, Response, Status};
 
 use super::Etcd;
-use crate::{
-    node::Handle,
-    proto::grpc::health::v1::{
-        HealthCheckRequest, HealthCheckResponse, health_check_response::ServingStatus,
-        health_server::Health,
-    },
+use crate::proto::grpc::health::v1::{
+    HealthCheckRequest, HealthCheckResponse, health_check_response::ServingStatus,
+    health_server::Health,
 };
+
+/// Interval at which a watch looks for a new status, which has too many causes to wait for each.
+const WATCH_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Services whose health can be requested by name. The empty name stands for the whole server.
 const SERVICES: [&str; 8] = [
@@ -31,27 +32,14 @@ const SERVICES: [&str; 8] = [
 impl Etcd {
     fn health(&self, service: &str) -> ServingStatus {
         let is_led = self.is_started_as_etcd() || self.handle().leadership().leader_id != 0;
+        let handle = self.handle();
+        let is_out = handle.is_marked_corrupt() || handle.is_joining() || handle.is_in_doubt();
         if !SERVICES.contains(&service) {
             ServingStatus::ServiceUnknown
-        } else if is_led && !self.handle().is_marked_corrupt() && !self.handle().is_joining() {
+        } else if is_led && !is_out {
             ServingStatus::Serving
         } else {
             ServingStatus::NotServing
-        }
-    }
-}
-
-/// Waits until a member serves again. Returns `false` if that can no longer happen.
-async fn until_it_serves(handle: &Handle) -> bool {
-    loop {
-        if !handle.until_led(true).await {
-            return false;
-        }
-        if !handle.is_marked_corrupt() {
-            return true;
-        }
-        if !handle.until_marked_corrupt(false).await {
-            return false;
         }
     }
 }
@@ -82,34 +70,15 @@ impl Health for Etcd {
         let states = stream::unfold((self.clone(), None), move |(etcd, told)| {
             let service = service.clone();
             async move {
-                let handle = etcd.handle();
-                if told == Some(ServingStatus::NotServing) && !handle.until_joined().await {
-                    return None;
-                }
-                let goes_on = match told {
-                    None => true,
-                    Some(told @ (ServingStatus::Serving | ServingStatus::NotServing))
-                        if etcd.is_started_as_etcd() =>
-                    {
-                        let is_serving = told == ServingStatus::Serving;
-                        tokio::select! {
-                            () = handle.until_closing() => false,
-                            goes_on = handle.until_marked_corrupt(is_serving) => goes_on,
-                        }
+                loop {
+                    let status = etcd.health(&service);
+                    if told != Some(status) {
+                        return Some((Ok(answer(status)), (etcd, Some(status))));
                     }
-                    Some(ServingStatus::Serving) => tokio::select! {
-                        goes_on = handle.until_led(false) => goes_on,
-                        is_marked_corrupt = handle.until_marked_corrupt(true) => is_marked_corrupt,
-                    },
-                    Some(ServingStatus::NotServing) => until_it_serves(handle).await,
-                    // The status of an unknown service never changes.
-                    Some(_) => std::future::pending().await,
-                };
-                if !goes_on {
-                    return None;
+                    if timeout(WATCH_INTERVAL, etcd.handle().until_closing()).await.is_ok() {
+                        return None;
+                    }
                 }
-                let status = etcd.health(&service);
-                Some((Ok(answer(status)), (etcd, Some(status))))
             }
         });
         Ok(Response::new(Box::pin(states)))
