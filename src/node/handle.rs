@@ -32,6 +32,7 @@ use crate::{
     },
     transport::{Directory, Forwarder, Inbox, PeerClient},
     version::{PROTOCOL, REVISION},
+    watch::CLIENT_GRACE,
 };
 
 /// Handle through which APIs use the node. Cheap to clone.
@@ -325,6 +326,11 @@ impl Handle {
         let mut relocated = running.relocated.clone();
         drop(runtime::Handle::current().block_on(relocated.wait_for(|relocated| *relocated)));
         let engine = running.view.read().state.clone();
+        // A watch whose client has stopped reading holds the compacted history for a moment.
+        let deadline = StdInstant::now() + 2 * CLIENT_GRACE;
+        while engine.floor().is_held() && StdInstant::now() < deadline {
+            std::thread::sleep(CLIENT_GRACE / 100);
+        }
         if self.report(engine.flush()).is_some() {
             engine.compact();
         }

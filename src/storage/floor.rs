@@ -106,6 +106,12 @@ impl Floor {
         bounds.changes.written.min(oldest)
     }
 
+    /// Returns whether readers hold changes that the last compaction has made obsolete.
+    pub fn is_held(&self) -> bool {
+        let awaited = self.awaited(Family::Changes);
+        awaited < self.0.bounds.lock().changes.written
+    }
+
     /// Returns whether a compaction waits for a flush to make it durable.
     pub fn is_behind(&self) -> bool {
         let bounds = self.0.bounds.lock();

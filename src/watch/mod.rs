@@ -61,7 +61,7 @@ pub use hub::Hub;
 pub use notice::{Notice, Refusal};
 pub use options::Options;
 pub use pages::{Contents, EventsPage, KeySet, PageRequest, Scope};
-pub use retention::Retention;
+pub use retention::{CLIENT_GRACE, Retention};
 pub use spec::Spec;
 
 /// Returns the approximate memory, in bytes, that a batch takes until the hub has handled it.

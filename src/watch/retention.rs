@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// Time for which a compaction waits for a watch whose client leaves its queue full.
-pub(super) const CLIENT_GRACE: Duration = Duration::from_secs(5);
+pub const CLIENT_GRACE: Duration = Duration::from_secs(5);
 
 /// Time for which a compaction waits for pages that this member has to read.
 pub(super) const READ_GRACE: Duration = Duration::from_secs(60);

@@ -53,6 +53,22 @@ async fn no_member_of_a_full_cluster_raises_the_alarm_again_after_space_is_freed
     fill_and_free(3).await;
 }
 
+#[tokio::test]
+async fn a_physical_compaction_frees_the_space_that_a_stalled_watch_has_held() {
+    let cluster = Cluster::start(1).await;
+    let node = cluster.http(1);
+    let client = reqwest::Client::builder().no_proxy().build().expect("a client");
+    let _unread = client.get(format!("{}/key?watch", node.url())).send().await.expect("a watch");
+    for _ in 0..4 * QUARTER {
+        assert_eq!(put(node, "key").await, 204);
+    }
+    let compact = json!({ "revision": node.status("revision").await, "physical": true });
+    node.expect(200, Method::POST, "/v3/kv/compaction", &compact.to_string()).await;
+    let status = node.expect(200, Method::POST, "/v3/maintenance/status", "{}").await.json();
+    let bytes: u64 = status["dbSize"].as_str().and_then(|it| it.parse().ok()).expect("a size");
+    assert!(bytes < QUOTA_BYTES / 4, "{bytes} bytes are left");
+}
+
 async fn fill_and_free(members: u64) {
     let cluster = Cluster::start_with(members, &[("--quota-backend-bytes", "32MiB")]).await;
     let node = cluster.http(1);
