@@ -108,7 +108,12 @@ impl MemberDir {
     /// Returns the ids of the members in `{data-dir}/{id}`.
     fn numbered(&self) -> Vec<u64> {
         let mut ids = stored_members(&self.root);
-        ids.retain(|id| holds_member(&self.root.join(id.to_string())));
+        ids.retain(|id| {
+            // Somebody's copy of a member may have a date as its name.
+            let dir = self.root.join(id.to_string());
+            let is_copy = matches!(stored_member_id(&dir), Ok(Some(stored)) if stored != *id);
+            holds_member(&dir) && !is_copy
+        });
         ids
     }
 
@@ -192,7 +197,9 @@ impl MemberDir {
         let numbered = self.numbered();
         let places = [is_filled(&self.data()), self.is_converted(), is_flat];
         if places.iter().filter(|is_used| **is_used).count() + numbered.len() > 1 {
-            let what = format!("{} holds the data of more than one member", self.root.display());
+            let root = self.root.display();
+            let names: String = numbered.iter().map(|id| format!(", one in {root}/{id}")).collect();
+            let what = format!("{root} holds the data of more than one member{names}");
             return Err(Fatal::new(what, "give each member a --data-dir of its own"));
         }
         // The stand-ins come first. From then on neither etcd nor an earlier version of metastore
@@ -234,8 +241,18 @@ impl MemberDir {
     /// Creates the stand-ins that keep etcd from starting on the directory, if they are missing.
     ///
     /// # Errors
-    /// When the disk refuses.
+    /// When the disk refuses, or when a script has copied a database into a stand-in.
     pub fn keep_etcd_out(&self) -> Result<(), Fatal> {
+        let stand_in = self.member().join(ETCD_DATABASE);
+        let entries = fs::read_dir(&stand_in).into_iter().flatten().flatten();
+        let mut files = entries.filter(|entry| entry.metadata().is_ok_and(|it| it.len() > 0));
+        // `cp backup.db member/snap/db` restores an etcd. Here the old data would be served.
+        if let Some(copied) = files.next() {
+            return Err(Fatal::new(
+                format!("{} was copied in place of etcd's database", copied.path().display()),
+                "move it away to keep the present data, or restore it with `etcdutl snapshot restore`",
+            ));
+        }
         self.stand_ins().iter().try_for_each(Step::run)
     }
 

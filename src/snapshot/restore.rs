@@ -50,6 +50,11 @@ impl Restore {
         if !self.skip_hash_check {
             check_hash(&self.file)?;
         }
+        if node::MemberDir::new(&self.data_dir)?.has_etcd_member() {
+            let what =
+                format!("{} holds a member that was started as etcd", self.data_dir.display());
+            return Err(Fatal::new(what, "name another --data-dir, or move that member away"));
+        }
         let (reader, contents) = contents(&self.file)?;
         let root = self.data_dir.join(self.id.to_string());
         let (identity, imported) = node::found_restored(&root, self.id, &peer_url, |engine| {

@@ -142,6 +142,20 @@ async fn swapping_member_restores_and_deleting_it_wipes() {
 }
 
 #[tokio::test]
+async fn copies_in_the_directory_are_not_taken_for_the_member() {
+    let site = Site::new();
+    save_two(&site).await;
+    drop(site.serve(0, &[]).await);
+    site.tool("cp", "-a m0.etcd/member/metastore m0.etcd/20260131").expect("copy the data");
+    drop(site.serve(0, &[]).await);
+
+    let refusal = site.snapshot("restore old --data-dir m0.etcd").expect_err("a second member");
+    assert!(refusal.contains("holds a member that was started as etcd"), "{refusal}");
+    site.tool("cp", "old m0.etcd/member/snap/db").expect("copy a back-up");
+    site.refuses(0, &[FORCE], "was copied in place of etcd's database").await;
+}
+
+#[tokio::test]
 async fn a_real_etcd_refuses_the_directory() {
     let Some(_) = installed(&["etcd"]) else { return };
     let site = Site::new();
