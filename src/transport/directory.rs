@@ -198,7 +198,7 @@ impl Directory {
         }
     }
 
-    /// Adds a URL from this member's flags at which a peer may be found.
+    /// Adds a URL from this member's flags, or from another peer, at which a peer may be found.
     pub fn suggest(&self, id: u64, peer_url: &str) {
         self.shared.sources.lock().address(id).suggest(peer_url);
     }
@@ -324,20 +324,21 @@ impl Directory {
         self.shared.sources.lock().address(peer).calls_with_tls = has_tls;
     }
 
-    /// Returns whether this member would keep a quorum if it refused plain connections: a majority
-    /// of the voters reach it with TLS, and it reaches them with the scheme of their listed URLs.
+    /// Returns whether this member would keep a quorum and all its present peers if it refused plain
+    /// connections: they reach it with TLS, and it reaches them with TLS.
     pub fn has_quorum_with_tls(&self) -> bool {
         let sources = self.shared.sources.lock();
         let voters = || sources.applied.members.iter().filter(|member| !member.learner);
         let is_secure = |member: &Member| {
-            let is_reached = |url| is_https(url) || !is_https(&member.peer_url);
             sources.addresses.get(&member.id).is_some_and(|address| address.calls_with_tls)
-                && sources.reached(member.id).is_some_and(is_reached)
+                && sources.reached(member.id).is_some_and(is_https)
                 && self.connected_for(member.id).is_some()
         };
         let own = self.shared.identity.member_id;
         let secure = voters().filter(|member| member.id == own || is_secure(member));
+        let is_connected = |member: &&Member| self.connected_for(member.id).is_some();
         2 * secure.count() > voters().count()
+            && sources.applied.members.iter().filter(is_connected).all(is_secure)
     }
 
     /// Subscribes to changes of the members, including those known only from peers.
@@ -477,16 +478,19 @@ mod tests {
     }
 
     #[test]
-    fn plain_connections_are_needed_until_a_quorum_uses_tls() {
+    fn plain_connections_are_needed_until_all_connected_members_use_tls() {
         let directory = directory();
-        directory.set_link(3, Some("http://h:3"));
-        directory.note_stream_from(3, false);
         directory.note_stream_from(2, true);
         assert!(!directory.has_quorum_with_tls(), "member 2 is not reached");
         directory.set_link(2, Some("http://h:2"));
+        assert!(!directory.has_quorum_with_tls(), "this member's certificate is untried");
+        directory.set_link(2, Some("https://h:2"));
+        assert!(directory.has_quorum_with_tls(), "member 3 is down");
+        directory.set_link(3, Some("https://h:3"));
+        directory.note_stream_from(3, false);
+        assert!(!directory.has_quorum_with_tls(), "member 3 would be cut off");
+        directory.note_stream_from(3, true);
         assert!(directory.has_quorum_with_tls());
-        list_at(&directory, "https://h:2");
-        assert!(!directory.has_quorum_with_tls(), "member 2 is still called without TLS");
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Change of the members' connections from http to https.
 //!
 //! A peer port with a certificate accepts TLS at once. It also accepts plain connections until this
-//! member's URL in the list of members is https, and a quorum has shown that it can connect with
+//! member's URL in the list of members is https, and all connected members, a quorum among them, use
 //! TLS. So members change one by one, without a second port, and a missing or wrong certificate
 //! cannot cost the quorum. The stored URL at which this member was last reached says whether the
 //! change is complete, so a restart neither completes nor undoes it.
@@ -17,7 +17,7 @@ use crate::{
     node::{Parts, handle::Running},
 };
 
-/// Time for the members outside the first quorum to change to TLS, too.
+/// Time for members that are just connecting again to change to TLS, too.
 const OVERLAP: Duration = Duration::from_secs(5);
 
 /// Interval at which a member looks whether the others have changed to TLS.
