@@ -116,7 +116,7 @@ mutants! {
     /// The member with the newest data cannot be forced while a rival with a quorum runs.
     RefuseForceBesideRival,
     /// A force that was interrupted after it stored its members is taken for a flag left on.
-    RefuseRepeatedForce,
+    AbandonForce,
     /// A joining member takes the binding from its own interrupted start for another's.
     DisownBinding,
 

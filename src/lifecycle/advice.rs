@@ -2,7 +2,7 @@
 //!
 //! None of them advises deleting data: only the operator knows whether another copy exists.
 
-use super::Report;
+use super::{Mark, Report};
 use crate::{error::Fatal, machine, raftlog::DurableState};
 
 /// Remedy for a member whose id the cluster knows with other data.
@@ -12,6 +12,9 @@ const REPLACE: &str = "remove it from the cluster and add it again under a new i
 /// Ways to read the data of a member in doubt.
 const KEEP: &str = "keep its data directory, which may hold writes that the others lack (stale \
     reads and `snapshot save` show its state)";
+
+/// Ways to continue from a single member.
+const RECOVER: &str = "restore its snapshot, or start it as etcd with --force-new-cluster";
 
 /// Returns an id as its users write it: in hexadecimal if it was derived as in etcd.
 pub(super) fn name(id: u64) -> String {
@@ -55,7 +58,7 @@ pub(super) fn other_origin(id: u64) -> Fatal {
 pub(super) fn cluster_without_quorum(id: u64, witness: &Report) -> String {
     format!(
         "member {} has already been bootstrapped: {} belongs to an earlier founding, which has no \
-         quorum; keep its data, and start its peers or recover it with --force-new-cluster; to \
+         quorum; keep its data, and start its peers or recover from it ({RECOVER}); to \
          found an empty cluster instead, stop it and start this member again",
         name(id),
         place(witness)
@@ -76,18 +79,40 @@ pub(super) fn older_copy(
             name(peer)
         ),
         format!(
-            "keep it aside; if the others have a quorum, {REPLACE}; otherwise recover the member \
-             with the newest data with --force-new-cluster"
+            "keep it aside; if the others have a quorum, {REPLACE}; otherwise recover from the member \
+             with the newest data ({RECOVER})"
         ),
     )
 }
 
-pub(super) fn superseded(id: u64) -> String {
+pub(super) fn other_log(leader: u64) -> String {
     format!(
-        "member {} is not part of the cluster that another member has made with \
-         --force-new-cluster; {KEEP}; to continue from these data instead, start this member with \
-         --force-new-cluster; otherwise add it there again under a new id, with another directory",
-        name(id)
+        "member {} leads with another log than this member has committed: older copies of data \
+         directories have gone on without the rest; {KEEP}; stop all members, and recover from the \
+         right one ({RECOVER})",
+        name(leader)
+    )
+}
+
+/// Explains the mark of a member whose side has lost to a rival.
+pub(super) fn outranked(id: u64, mark: Mark) -> String {
+    let id = name(id);
+    let (what, remedy) = match mark {
+        Mark::FoundedTwice => (
+            format!("the cluster was founded twice: member {id} began without data, beside others"),
+            "remove the file `founded-twice` of each member on this side",
+        ),
+        _ => (
+            format!(
+                "member {id} is not part of the cluster that another member has made with --force-new-cluster"
+            ),
+            "start this member with --force-new-cluster; if it is a cluster of one, remove its file \
+             `superseded` instead",
+        ),
+    };
+    format!(
+        "{what}; {KEEP}; add it to the other cluster under a new id, with another directory; or, to \
+         go on from these data, stop the other cluster and {remedy}"
     )
 }
 

@@ -1,68 +1,67 @@
 //! `--force-new-cluster`: makes this member the only one, without asking a quorum.
 //!
-//! The forced cluster keeps its ids and gets a new [`Fork`]. So the former members are its rivals,
+//! The forced cluster keeps its ids and gets new [`Forks`]. So the former members are its rivals,
 //! not members that its log has removed: they stop, keep their data, and can be forced in turn.
 
-use super::{Effect, Fork, Lifecycle, Mark, Report, Survey, advice, entries};
+use super::{Effect, Forks, Lifecycle, Mark, Report, Survey, advice, entries};
 use crate::{
     machine,
     proto::{Identity, Member, Members},
 };
 
 impl Lifecycle {
-    /// Returns whether a force is due, and would change anything. The flag is often left on.
+    /// Returns whether a force is due. For a member that is alone already the flag means nothing,
+    /// because it is often left on.
     pub(super) fn needs_force(&self) -> bool {
-        self.options.force && !self.runs && (!self.is_alone() || !self.marks.is_empty())
-    }
-
-    fn is_alone(&self) -> bool {
-        matches!(self.members(), [only] if only.id == self.options.id)
+        let is_alone = matches!(self.members(), [only] if only.id == self.options.id);
+        let is_interrupted = self.marks.contains(&Mark::Forcing) && !mutant!(AbandonForce);
+        let is_asked = self.options.force && self.replicated.is_some() && !self.runs;
+        is_asked && (!is_alone || is_interrupted)
     }
 
     /// Forces a cluster, unless the member's own side works.
     pub(super) fn force(&mut self, cluster_id: u64, survey: &Survey, effects: &mut Vec<Effect>) {
+        let own = self.own_report();
+        let id = self.options.id;
         if self.members().is_empty() {
-            return effects.push(Effect::Refuse(advice::force_without_data(self.options.id)));
+            return effects.push(Effect::Refuse(advice::force_without_data(id)));
         }
-        // A member that is alone has been forced before, so its flag may have been left on.
-        let is_repeated = self.marks.contains(&Mark::Forcing) && !mutant!(RefuseRepeatedForce);
-        let is_meant = !self.is_alone() || is_repeated;
         let peers = survey.running(Some(cluster_id));
         let mut working = peers.clone().filter(|peer| survey.has_quorum(peer, None));
-        let forbids = |peer: &&Report| peer.lineage.fits(&self.lineage) || !is_meant;
-        if let Some(peer) =
-            working.clone().find(|it| forbids(it) || mutant!(RefuseForceBesideRival))
-        {
+        let is_own_side = |peer: &&Report| {
+            (peer.lineage.fits(&own.lineage) && !peer.has_removed(id))
+                || mutant!(RefuseForceBesideRival)
+        };
+        if let Some(peer) = working.clone().find(is_own_side) {
             return effects.push(Effect::Refuse(advice::force_beside_quorum(peer)));
         }
 
-        // A force may correct another member's force, until that cluster has grown. Any other rival
-        // keeps the cluster id, so that reading a copy never stops the cluster that is in use.
-        let is_corrected = |rival: &Report| {
-            rival.members().members.len() == 1 && rival.lineage.shares_founding(&self.lineage)
-        };
-        let is_aside = working.any(|rival| !is_corrected(rival));
-        let newest = peers.map(|peer| peer.lineage.fork()).fold(self.lineage.fork(), Fork::max);
-        let fork = newest.next(self.draw());
-        // Every JSON reader can represent 53 bits without rounding.
-        let cluster_id = if is_aside { (self.draw() >> 11).max(1) } else { cluster_id };
-        let identity = self.identity(cluster_id);
+        // A rival that works keeps the cluster id, so that reading a copy never stops a cluster in
+        // use. Every JSON reader can represent 53 bits without rounding.
+        let new_cluster_id = working.next().map(|_| (self.draw() >> 11).max(1));
+        let identity = self.identity(new_cluster_id.unwrap_or(cluster_id));
+        let new_fork = self.draw();
+        let marked = self.marks.iter().filter_map(|mark| match mark {
+            Mark::Superseded(fork) => Some(*fork),
+            _ => None,
+        });
+        let seen = marked.chain(peers.map(|peer| peer.lineage.fork()));
+        let forks = Forks::of(own.members()).after(new_fork, seen);
 
-        let former = entries(self.members()).filter(|entry| entry.id != identity.member_id);
-        let former: Vec<_> = former.collect();
+        let former: Vec<_> = entries(self.members()).filter(|entry| entry.id != id).collect();
         self.mark(Mark::Forcing, effects);
         self.remember(former.into_iter(), effects);
-        effects.push(Effect::Force(identity, fork));
+        effects.push(Effect::Force(identity, forks));
         // `Forcing` is the greatest mark, so it goes last.
         effects.extend(std::mem::take(&mut self.marks).into_iter().map(Effect::Unmark));
         self.run(effects);
-        effects.push(Effect::Warn(advice::forced(is_aside.then_some(identity.cluster_id))));
+        effects.push(Effect::Warn(advice::forced(new_cluster_id)));
     }
 }
 
 /// Returns the members after a force: only this one, as a voter. `peer_url` is its URL if its log
 /// has removed it.
-pub fn forced_members(members: &Members, own: &Identity, peer_url: &str, fork: Fork) -> Members {
+pub fn forced_members(members: &Members, own: &Identity, peer_url: &str, forks: &Forks) -> Members {
     let id = own.member_id;
     let unlisted = || Member { id, peer_url: peer_url.to_owned(), ..Member::default() };
     let survivor = Member {
@@ -75,7 +74,7 @@ pub fn forced_members(members: &Members, own: &Identity, peer_url: &str, fork: F
     removed_ids.extend(members.members.iter().map(|member| member.id));
     removed_ids.retain(|removed| *removed != id);
     removed_ids.sort_unstable();
-    let origin = fork.append_to(&members.origin);
+    let origin = forks.append_to(&members.origin);
     Members {
         cluster_id: own.cluster_id,
         members: vec![survivor],

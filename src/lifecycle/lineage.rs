@@ -19,35 +19,55 @@ use crate::proto::Members;
 /// Key of the first bytes of the cluster's origin.
 const ORIGIN: u64 = 0;
 
-/// Key of the cluster's [`Fork`].
+/// Key of the newest of the cluster's [`Forks`]. Its value is 0 if the cluster was never forced.
 const FORK: u64 = u64::MAX;
 
-/// Length of the hash in `Members::origin`. A fork follows it.
+/// Length of the hash in `Members::origin`. The forks follow it.
 const ORIGIN_BYTES: usize = 32;
 
 /// Maximum entries, to bound a header. The earliest stay, because only founders share ids.
 const MAX_ENTRIES: usize = 128;
 
-/// Last `--force-new-cluster` in the past of a cluster; 0 if there was none. The upper half counts
-/// the forces, and the lower half is random, so that two forces of one cluster differ.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Fork(u64);
+/// Maximum number of forks that a cluster remembers.
+const MAX_FORKS: usize = 16;
 
-impl Fork {
-    /// Returns a fork that supersedes this one.
-    pub(super) fn next(self, random: u64) -> Self {
-        Self(u64::from(self.generation().saturating_add(1)) << 32 | random >> 32)
+/// Random numbers that name uses of `--force-new-cluster`: first the one that made a cluster, then
+/// those that it knew of and so supersedes.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Forks(Vec<u64>);
+
+impl Forks {
+    pub(super) fn of(members: &Members) -> Self {
+        let (forks, _) = members.origin.get(ORIGIN_BYTES..).unwrap_or_default().as_chunks();
+        Self(forks.iter().copied().map(u64::from_be_bytes).collect())
     }
 
-    pub(super) fn generation(self) -> u32 {
-        (self.0 >> 32) as u32
+    /// Returns the forks after the force `new`, which also supersedes the forks `seen`.
+    pub(super) fn after(self, new: u64, seen: impl Iterator<Item = u64>) -> Self {
+        let mut forks = vec![new];
+        for fork in seen.chain(self.0) {
+            if fork != 0 && !forks.contains(&fork) && forks.len() < MAX_FORKS {
+                forks.push(fork);
+            }
+        }
+        Self(forks)
     }
 
-    /// Returns the origin of a cluster with this fork in place of its former one.
-    pub(super) fn append_to(self, origin: &[u8]) -> Bytes {
+    /// Returns the number of forces that are known.
+    pub fn count(&self) -> u64 {
+        self.0.len() as u64
+    }
+
+    /// Returns whether the newest force came after the fork `other`, and knew of it.
+    pub(super) fn supersede(&self, other: u64) -> bool {
+        self.0.split_first().is_some_and(|(_, known)| other == 0 || known.contains(&other))
+    }
+
+    /// Returns the origin of a cluster with these forks in place of its former ones.
+    pub(super) fn append_to(&self, origin: &[u8]) -> Bytes {
         let mut origin = origin.to_vec();
         origin.resize(ORIGIN_BYTES, 0);
-        origin.extend(self.0.to_be_bytes());
+        origin.extend(self.0.iter().flat_map(|fork| fork.to_be_bytes()));
         origin.into()
     }
 }
@@ -110,8 +130,8 @@ impl Lineage {
         self.0.get(&id).copied()
     }
 
-    pub(super) fn fork(&self) -> Fork {
-        Fork(self.0.get(&FORK).copied().unwrap_or_default())
+    pub(super) fn fork(&self) -> u64 {
+        self.0.get(&FORK).copied().unwrap_or_default()
     }
 
     pub(super) fn includes(&self, other: &Self) -> bool {
@@ -131,13 +151,6 @@ impl Lineage {
     /// Returns whether the two had one log, at least until a force.
     pub(super) fn shares_founding(&self, other: &Self) -> bool {
         self.disputes(other).all(|key| key == FORK)
-    }
-
-    /// Returns whether this side was forced later than the other, from the same founding.
-    pub(super) fn supersedes(&self, other: &Self) -> bool {
-        !self.fits(other)
-            && self.shares_founding(other)
-            && self.fork().generation() > other.fork().generation()
     }
 
     /// Returns the keys for which the two have different values.

@@ -14,8 +14,8 @@
 //!
 //! # Rules
 //!
-//! 1. Two rivals that can talk never both acknowledge writes. If neither outranks the other, both
-//!    stop until an operator stops one.
+//! 1. Two rivals that can talk never both acknowledge writes. One that is outranked stops for good.
+//!    If neither is, both stop until an operator stops one.
 //! 2. A side without a quorum never ends or blocks a side that has one.
 //! 3. A member in doubt keeps listening, and says why. Only a removal in its own side's log ends it
 //!    for good. A start is refused only if the member has not taken part since, and stores nothing.
@@ -30,7 +30,7 @@ mod lineage;
 mod standing;
 mod survey;
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, mem::discriminant, sync::Arc};
 
 use crate::{
     config::{ClusterEntry, is_https},
@@ -41,7 +41,7 @@ use crate::{
 };
 
 pub use forcing::forced_members;
-pub use lineage::{Fork, Lineage};
+pub use lineage::{Forks, Lineage};
 pub use survey::{Report, Survey, Unanswered};
 
 use bootstrap::Bootstrap;
@@ -81,8 +81,11 @@ pub struct Options {
 pub enum Mark {
     /// The log of its side has removed it.
     Removed,
-    /// Another member of its side was forced. The rest could otherwise elect a leader again.
-    Superseded,
+    /// Its side was founded without data while the cluster existed. It could otherwise serve an
+    /// empty store whenever that cluster lacks a quorum.
+    FoundedTwice,
+    /// The force with this fork has replaced its side, which could otherwise elect a leader again.
+    Superseded(u64),
     /// A force is under way, so that the log may have commits that no quorum has made.
     Forcing,
 }
@@ -131,6 +134,8 @@ pub enum Event {
     Called(u64, String),
     /// This peer has refused a stream, because it knows that this member has had this state.
     Outdated(u64, DurableState),
+    /// The log of this leader contradicts an entry that this member has committed.
+    Contradicted(u64),
     /// This member has applied its own removal.
     Removed,
 }
@@ -145,7 +150,7 @@ pub enum Effect {
     StoreLineage(Lineage),
     /// Replace [`Stored::contacts`].
     StoreContacts(Vec<ClusterEntry>),
-    /// Add to [`Stored::marks`].
+    /// Add to [`Stored::marks`], in place of a mark of the same kind.
     Mark(Mark),
     /// Remove from [`Stored::marks`].
     Unmark(Mark),
@@ -156,7 +161,7 @@ pub enum Effect {
     /// Store an empty state, and then the identity.
     Join(Identity),
     /// Commit and apply the whole log, and then store the [`forced_members`] and the identity.
-    Force(Identity, Fork),
+    Force(Identity, Forks),
     /// Start raft, suspended if [`Lifecycle::doubt`] says so.
     Run,
     /// Ask each of these founders to decline the record.
@@ -250,15 +255,14 @@ impl Lifecycle {
                     self.withdraw(older_copy.to_string(), effects);
                 }
             }
+            Event::Contradicted(leader) => self.withdraw(advice::other_log(leader), effects),
             Event::Removed => self.leave(effects),
         }
     }
 
     fn decide(&mut self, survey: &Survey, effects: &mut Vec<Effect>) {
         self.surveys = self.surveys.saturating_add(1);
-        if let Some(Replicated { cluster_id, .. }) = self.replicated
-            && self.needs_force()
-        {
+        if let Some(cluster_id) = self.cluster_id().filter(|_| self.needs_force()) {
             self.force(cluster_id, survey, effects);
         } else if self.marks.contains(&Mark::Removed) {
             effects.push(Effect::Leave);
@@ -428,7 +432,9 @@ impl Lifecycle {
     }
 
     fn mark(&mut self, mark: Mark, effects: &mut Vec<Effect>) {
-        if self.marks.insert(mark) {
+        if !self.marks.contains(&mark) {
+            self.marks.retain(|present| discriminant(present) != discriminant(&mark));
+            self.marks.insert(mark);
             effects.push(Effect::Mark(mark));
         }
     }

@@ -26,7 +26,7 @@ impl Lifecycle {
             return;
         };
         let id = self.options.id;
-        if self.options.force {
+        if self.needs_force() {
             return;
         }
         let is_forcing = self.marks.contains(&Mark::Forcing);
@@ -36,8 +36,8 @@ impl Lifecycle {
             self.leave(effects);
         } else if is_forcing {
             effects.push(Effect::Refuse(advice::force_interrupted()));
-        } else if self.marks.contains(&Mark::Superseded) {
-            self.withdraw(advice::superseded(id), effects);
+        } else if let Some(mark) = self.marks.last() {
+            self.withdraw(advice::outranked(id, *mark), effects);
         }
     }
 
@@ -59,9 +59,11 @@ impl Lifecycle {
         if let Some(refusal) = self.check_older_copy(survey, effects) {
             return effects.push(Effect::Refuse(refusal));
         }
-        if peers.clone().any(|peer| peer.lineage.supersedes(&own.lineage)) {
-            self.mark(Mark::Superseded, effects);
-            self.withdraw(advice::superseded(self.options.id), effects);
+        let working =
+            peers.filter(|peer| !peer.is_on_side_of(&own) && survey.has_quorum(peer, None));
+        if let Some(mark) = working.filter_map(|rival| outranking(rival, &own)).max() {
+            self.mark(mark, effects);
+            self.withdraw(advice::outranked(self.options.id, mark), effects);
         }
         self.update_contacts(effects);
         if self.withdrawal.is_none() {
@@ -117,7 +119,7 @@ impl Lifecycle {
         let has_quorum = survey.has_quorum(own, Some(own)) || mutant!(ServeBesideRival);
         let threat = rivals.clone().find(|rival| {
             (survey.has_quorum(rival, None) || mutant!(YieldWithoutQuorum))
-                && !(has_quorum && (outranks(own, rival) || mutant!(ServeBesideRival)))
+                && !(has_quorum && (outranking(own, rival).is_some() || mutant!(ServeBesideRival)))
         });
         let is_forced = |rival: &Report| rival.lineage.shares_founding(&own.lineage);
         if let Some(rival) = threat {
@@ -132,7 +134,8 @@ impl Lifecycle {
             rivalry.calm_surveys += 1;
             if rivalry.calm_surveys >= CALM_SURVEYS {
                 self.rivalry = None;
-                effects.push(Effect::Wait("the other side has lost its quorum".to_owned()));
+                effects
+                    .push(Effect::Wait("this member takes part in its cluster again".to_owned()));
             }
         } else if let Some(rival) = rivals.find(|rival| !rival.has_withdrawn()) {
             effects.push(Effect::Warn(advice::harmless_rival(rival, is_forced(rival))));
@@ -140,12 +143,16 @@ impl Lifecycle {
     }
 }
 
-/// Returns whether one of two rivals with a quorum is surely the one that the operator wants. At
-/// most one of them outranks the other.
+/// Returns the mark for the `loser` if the `winner` is surely the side that the operator wants. At
+/// most one of two rivals outranks the other.
 ///
 /// A force says so. And a cluster that still consists of its founders, who began without data, can
-/// only have a quorum beside another one if those founders were wiped: it is the accident.
-fn outranks(own: &Report, rival: &Report) -> bool {
-    own.lineage.supersedes(&rival.lineage)
-        || (rival.is_blank_founding() && !own.is_blank_founding())
+/// only have a quorum beside another one if those founders were wiped: it is the accident. A single
+/// member does not prove that, because it may be a copy that somebody has forced or restored.
+fn outranking(winner: &Report, loser: &Report) -> Option<Mark> {
+    if winner.supersedes(loser) {
+        return Some(Mark::Superseded(winner.lineage.fork()));
+    }
+    let is_established = !winner.is_blank_founding() && winner.members().members.len() > 1;
+    (is_established && loser.is_blank_founding()).then_some(Mark::FoundedTwice)
 }

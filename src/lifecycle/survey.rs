@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::LazyLock};
 
-use super::Lineage;
+use super::{Forks, Lineage};
 use crate::{
     machine,
     proto::{FoundingHello, FoundingRecord, Member, Members},
@@ -63,6 +63,12 @@ impl Report {
             ..Members::default()
         };
         machine::with_origin(founders, &[]).origin == origin
+    }
+
+    /// Returns whether this member's side was forced from the other's, or in its place.
+    pub(super) fn supersedes(&self, other: &Self) -> bool {
+        self.lineage.shares_founding(&other.lineage)
+            && Forks::of(self.members()).supersede(other.lineage.fork())
     }
 
     pub(super) fn is_on_side_of(&self, other: &Self) -> bool {

@@ -118,7 +118,8 @@ impl Parts {
             // In etcd's words, because start scripts wait for them.
             slog::warn!(self.logger, "server error";
                 "error" => "the member has been permanently removed from the cluster");
-            slog::warn!(self.logger, "data-dir used by this member must be removed");
+            slog::warn!(self.logger, "data-dir used by this member must be removed";
+                "exception" => "keep it if an earlier version of metastore has forced the cluster");
         }
     }
 }

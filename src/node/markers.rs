@@ -24,7 +24,9 @@ impl Marker {
     pub const CONTACTS: Self = Self("contacts");
     /// Exists once the member knows of its removal, which its own log may lack.
     pub const REMOVED: Self = Self("removed");
-    /// Exists once the member knows that another one was forced.
+    /// Exists once the member knows that its side was founded by accident.
+    pub const FOUNDED_TWICE: Self = Self("founded-twice");
+    /// Exists once the member knows that another one was forced. Holds that fork in hexadecimal.
     pub const SUPERSEDED: Self = Self("superseded");
     /// Exists while `--force-new-cluster` changes the log.
     pub const FORCING: Self = Self("forcing");

@@ -49,11 +49,8 @@ impl Parts {
         let dir = self.config.node_dir();
         let recovered = propose_own_hashes(&dir, &self.raft, recovered, &machine)?;
         let (inbox, mailbox) = transport::inbox::channel();
-        let directory = directory(identity, &recovered, &machine, self.lifecycle.own_url.get());
-        self.lifecycle.ask(|lifecycle| {
-            inbox.suspend(lifecycle.doubt());
-            directory.set_lineage(lifecycle.lineage().to_string());
-        });
+        let directory = self.directory(identity, &recovered, &machine);
+        self.lifecycle.ask(|lifecycle| inbox.suspend(lifecycle.doubt()));
         let (databases, applied) = self.databases(&machine);
         let (newest, leases, nonce) = (Newest::default(), LeaseFeed::default(), rand::random());
         let (lease_sender, lease_questions) = tokio::sync::mpsc::channel(lease::MAX_WAITING);
@@ -116,6 +113,23 @@ impl Parts {
         };
         let threads = (log_thread, apply_thread, snapshot_thread, raft_task, check.thread);
         self.start_all(threads, running, leases, lease_questions, check.checking)
+    }
+
+    /// Returns the directory of the peers, with everything that a stream presents when it opens.
+    fn directory(
+        &self,
+        identity: Identity,
+        recovered: &Recovered,
+        machine: &StateMachine<RocksEngine>,
+    ) -> Directory {
+        let directory = Directory::new(identity, machine.members());
+        if let Some(url) = self.lifecycle.own_url.get() {
+            directory.set_own_url(url.clone());
+        }
+        let peer_states = Arc::new(recovered.peer_states.clone());
+        directory.set_durable_states(recovered.durable_state(), peer_states);
+        directory.set_lineage(self.lifecycle.ask(|lifecycle| lifecycle.lineage().to_string()));
+        directory
     }
 
     /// Starts the threads, lets requests in, and then starts the background tasks.
@@ -321,21 +335,4 @@ impl Parts {
         self.threads.lock().push(thread);
         Ok(())
     }
-}
-
-/// Returns the directory of the peers with the durable state known of them at the start.
-fn directory(
-    identity: Identity,
-    recovered: &Recovered,
-    machine: &StateMachine<RocksEngine>,
-    own_url: Option<&String>,
-) -> Directory {
-    let directory = Directory::new(identity, machine.members());
-    // Before any stream is opened, because each stream announces this URL.
-    if let Some(url) = own_url {
-        directory.set_own_url(url.clone());
-    }
-    directory
-        .set_durable_states(recovered.durable_state(), Arc::new(recovered.peer_states.clone()));
-    directory
 }

@@ -41,7 +41,12 @@ impl PeerService for Service {
     }
 
     fn hello(&self) -> FoundingHello {
-        self.lifecycle.ask(Lifecycle::hello)
+        let mut hello = self.lifecycle.ask(Lifecycle::hello);
+        if let Some(Joined { directory, .. }) = self.joined() {
+            hello.reached_urls.extend(directory.peers());
+            hello.reached_urls.retain(|id, _| directory.connected_for(*id).is_some());
+        }
+        hello
     }
 
     fn called(&self, cluster_id: u64, url: String) {

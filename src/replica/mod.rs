@@ -177,6 +177,8 @@ pub struct Replica<E: Engine> {
     told: Role,
     stopping: bool,
     is_suspended: bool,
+    /// Leader that has another log, as in [`Status`].
+    contradicted_by: Option<u64>,
     removed: bool,
 }
 
@@ -227,6 +229,7 @@ impl<E: Engine> Replica<E> {
             told,
             stopping: false,
             is_suspended: false,
+            contradicted_by: None,
             removed: false,
             options,
             node,
@@ -312,8 +315,11 @@ impl<E: Engine> Replica<E> {
     /// when it may. `told_commit` never decreases.
     fn step(&mut self, message: Message) {
         // 1. Validate, because raft trusts its input.
-        let wrong = validate::message(&message, self.options.id)
-            .err()
+        let malformed = validate::message(&message, self.options.id).err();
+        if malformed.is_none() && self.is_of_other_log(&message) {
+            self.contradicted_by = Some(message.from);
+        }
+        let wrong = malformed
             .or_else(|| self.contradiction(&message))
             .filter(|_| !mutant!(BelieveMalformed));
         if let Some(why) = wrong {

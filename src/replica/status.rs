@@ -22,6 +22,8 @@ pub struct Status {
     pub snapshot_index: u64,
     /// Number of commands that wait for their answer.
     pub pending_proposals: usize,
+    /// Leader whose log has contradicted an entry that is committed here, since the start.
+    pub contradicted_by: Option<u64>,
     /// Progress of each member as the leader knows it: its id, the index up to which it has the
     /// log, and whether it was recently active. Empty on other members.
     pub peers: Vec<(u64, u64, bool)>,
@@ -49,6 +51,7 @@ impl<E: Engine> Replica<E> {
             first_index: log.first(),
             last_index: log.last(),
             snapshot_index: self.snapshots.newest_index(),
+            contradicted_by: self.contradicted_by,
             pending_proposals: self.proposals.pending(),
             peers,
         }

@@ -27,6 +27,16 @@ fn put_back(cluster: &mut Cluster, id: u64) {
     copy_dir(&cluster.dir().join(format!("backup-{id}")), &cluster.node(id).data());
 }
 
+async fn assert_doubts(cluster: &Cluster, id: u64, cause: &str) {
+    let doubt = eventually("a doubt", async || {
+        let status = cluster.http(id).try_status().await.filter(|it| it["role"] != "forming")?;
+        status["doubt"].as_str().map(str::to_owned)
+    })
+    .await;
+    assert!(doubt.contains(cause), "{doubt}");
+    assert_eq!(cluster.http(id).readyz().await, Some(503));
+}
+
 async fn assert_refused(cluster: &mut Cluster, id: u64) {
     cluster.node_mut(id).spawn();
     assert_eq!(cluster.node_mut(id).wait_exit(LIMIT).await, Some(1));
@@ -112,15 +122,39 @@ async fn older_copy_waits_in_doubt_if_the_others_have_no_quorum() {
     cluster.node_mut(2).kill();
     put_back(&mut cluster, 2);
     cluster.node_mut(2).spawn();
-    let doubt = eventually("a doubt", async || {
-        let status = cluster.http(2).try_status().await.filter(|it| it["role"] != "forming")?;
-        status["doubt"].as_str().map(str::to_owned)
-    })
-    .await;
-    assert!(doubt.contains("is an older copy"), "{doubt}");
-    assert_eq!(cluster.http(2).readyz().await, Some(503));
+    assert_doubts(&cluster, 2, "is an older copy").await;
     let stale = cluster.http(2).expect(200, Method::GET, "/key?consistency=stale", "").await;
     assert_eq!(stale.text(), "value");
+}
+
+#[tokio::test]
+async fn member_doubts_when_older_copies_have_gone_on_without_it() {
+    let mut cluster = Cluster::start(3).await;
+    back_up(&mut cluster, &[1, 2]).await;
+    cluster.start_all().await;
+    for _ in 0..20 {
+        cluster.http(3).put("key", "real").await;
+    }
+    let last_term = cluster.http(3).status("term").await;
+    for id in 1..=3 {
+        cluster.node_mut(id).stop().await;
+    }
+    for id in 1..=2 {
+        put_back(&mut cluster, id);
+        cluster.node_mut(id).spawn();
+    }
+    for id in 1..=2 {
+        cluster.node_mut(id).wait_ready().await;
+    }
+    // Once their term is the later one, the copies no longer look older.
+    while cluster.http(1).status("term").await <= last_term + 2 {
+        cluster.lead(1).await;
+        cluster.lead(2).await;
+    }
+    cluster.http(1).put("key", "copy").await;
+    cluster.node_mut(3).spawn();
+    assert_doubts(&cluster, 3, "leads with another log").await;
+    assert_eq!(cluster.http(3).get_stale("key").await.as_deref(), Some("real"));
 }
 
 /// After this, no member remembers the lost entries, and none is refused for them.

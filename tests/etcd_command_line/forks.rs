@@ -61,6 +61,11 @@ async fn stale_value(site: &Site, member: usize) -> String {
     site.endpoint(member).expect(200, Method::GET, "/key?consistency=stale", "").await.text()
 }
 
+async fn status_number(site: &Site, member: usize, field: &str) -> u64 {
+    let status = site.endpoint(member).try_status().await.expect("a status");
+    status[field].as_u64().expect("a number")
+}
+
 /// Waits until a member serves this value.
 async fn serves(site: &Site, member: usize, value: &str) {
     let endpoint = site.endpoint(member);
@@ -96,10 +101,10 @@ async fn a_member_stays_out_of_a_second_founding_and_keeps_its_data() {
     let _forced = site.serve(0, &[]).await;
     serves(&site, 0, "old").await;
     serves(&site, 2, "new").await;
-    let cluster_id = async |member| {
-        site.endpoint(member).try_status().await.expect("a status")["cluster_id"].clone()
-    };
-    assert_ne!(cluster_id(0).await, cluster_id(2).await);
+    assert_ne!(
+        status_number(&site, 0, "cluster_id").await,
+        status_number(&site, 2, "cluster_id").await
+    );
 }
 
 #[tokio::test]
@@ -131,7 +136,7 @@ async fn wiped_founders_wait_while_the_last_member_with_data_runs() {
 }
 
 #[tokio::test]
-async fn a_wiped_sole_founder_yields_only_to_a_quorum_of_its_former_cluster() {
+async fn a_wiped_sole_founder_yields_for_good_but_only_to_a_quorum() {
     let site = Site::new();
     let first = site.serve(0, &[LENIENT]).await;
     site.endpoint(0).put("key", "old").await;
@@ -143,16 +148,18 @@ async fn a_wiped_sole_founder_yields_only_to_a_quorum_of_its_former_cluster() {
     doubts(&site, 0, FOUNDED_TWICE).await;
     serves(&site, 1, "old").await;
 
-    // It remembers whom to ask, so that it does not serve until it is called.
-    drop(wiped);
-    let _wiped = site.start(0, &[]);
+    // It serves no empty store when its former cluster loses the quorum.
+    drop((wiped, third));
+    let wiped = site.start(0, &[]);
     doubts(&site, 0, FOUNDED_TWICE).await;
     assert!(!site.log(0).contains("ready to serve"));
 
-    drop(third);
-    site.ready(0).await;
-    site.endpoint(0).put("key", "new").await;
+    // The operator keeps the new cluster, which the one leftover member cannot stop.
+    drop(wiped);
+    fs::remove_file(site.place.path("m0.etcd/member/metastore/founded-twice")).expect("a marker");
+    let _kept = site.serve(0, &[]).await;
     doubts(&site, 1, FOUNDED_TWICE).await;
+    site.endpoint(0).put("key", "new").await;
 }
 
 #[tokio::test]
@@ -200,14 +207,14 @@ async fn a_force_spares_a_running_majority_and_a_mistaken_one_can_be_corrected()
     doubts(&site, 1, SUPERSEDED).await;
     assert_eq!(stale_value(&site, 1).await, "newest");
 
+    // The correction wins, even over a flag that was left on.
     drop(newest);
-    let mistaken = site.serve(0, &[]).await;
     let _corrected = site.serve(1, &[FORCE]).await;
+    let _mistaken = site.start(0, &[FORCE]);
     doubts(&site, 0, SUPERSEDED).await;
     assert_eq!(stale_value(&site, 0).await, "old");
-    drop(mistaken);
-    site.refuses(0, &[FORCE], "a majority of the cluster runs").await;
     serves(&site, 1, "newest").await;
+    assert!(status_number(&site, 1, "term").await > status_number(&site, 0, "term").await);
 }
 
 #[tokio::test]

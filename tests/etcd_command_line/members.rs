@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use reqwest::Method;
 use serde_json::{Value, json};
 
 use crate::{process::eventually, site::Site, wait_for};
@@ -182,4 +183,23 @@ async fn wrong_peer_urls_of_all_members_survive_a_restart_and_can_be_taken_back(
     assert_all_write().await;
     list_at([site.peer_url(0), site.peer_url(1)]).await;
     assert_eq!(site.members(1).await, members);
+}
+
+#[tokio::test]
+async fn a_new_member_reaches_members_whose_listed_urls_are_wrong() {
+    let site = Site::new();
+    let flags = [&site.cluster(2), LENIENT];
+    let first = site.start(0, &flags);
+    let second = site.serve(1, &flags).await;
+    let id = site.members(0).await[1]["ID"].clone();
+    site.call(0, "cluster/member/update", json!({"ID": id, "peerURLs": [site.peer_url(3)]})).await;
+    site.endpoint(1).put("key", "moved").await;
+    drop(second);
+    let _second = site.serve(1, &flags).await;
+    add(&site, 2, false).await;
+    let _third = site.serve(2, &[&site.cluster(3), EXISTING]).await;
+    site.logged(2, &format!("\"url\":\"{}\"", site.peer_url(1))).await;
+    drop(first);
+    let put = async || site.endpoint(2).request(Method::PUT, "/key", "value").await.ok();
+    eventually("a write", async || put().await.filter(|reply| reply.status == 204)).await;
 }

@@ -14,12 +14,20 @@ use super::{
 const MAX_STEPS: usize = 12;
 
 impl World {
-    /// Checks rules 3 and 4 on an effect.
+    /// Checks rules 2 to 4 on an effect.
     pub fn check_effect(&self, at: usize, effect: &Effect) {
         let machine = &self.machines[at];
         let data = self.data(at).filter(|_| !self.is_lost);
         let Some(data) = data else { return };
         let text = match effect {
+            Effect::Mark(Mark::FoundedTwice | Mark::Superseded(_)) => {
+                let is_rival =
+                    |other| self.data(other).is_some_and(|it| !Self::are_allies(data, it));
+                let mut rivals =
+                    self.all().filter(|other| self.reaches(at, *other) && is_rival(*other));
+                let has_quorum = rivals.any(|rival| self.has_quorum(rival, |_| true));
+                return assert!(has_quorum, "rule 2: {at} gives up for a side without a quorum");
+            }
             Effect::Leave => {
                 let mut own = self.removals.iter().filter(|(id, _)| *id == data.identity.member_id);
                 let is_removed = own.any(|(_, log)| data.is_prefix_of(log));
@@ -129,6 +137,10 @@ impl World {
         for at in self.all() {
             let Some(own) = self.data(at).filter(|data| !data.log.is_empty()) else { continue };
             let mut world = self.clone();
+            if machine::conf_state(&own.members()).voters == [own.identity.member_id] {
+                // This follows the advice to a cluster of one that was outranked.
+                world.machines[at].disk.stored.marks.retain(|mark| *mark == Mark::Forcing);
+            }
             for other in self.all() {
                 let is_ally = self.data(other).is_some_and(|data| Self::are_allies(own, data));
                 if is_ally || own.members().members.len() == 1 {

@@ -2,14 +2,15 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
+    mem::discriminant,
     sync::Arc,
 };
 
 use metastore::{
     config::ClusterEntry,
     lifecycle::{
-        Effect, Event, Lifecycle, Mark, Options, Plan, Replicated, Report, Stored, Survey,
-        Unanswered, forced_members,
+        Effect, Event, Lifecycle, Options, Plan, Replicated, Report, Stored, Survey, Unanswered,
+        forced_members,
     },
     machine,
     proto::{Identity, LogPosition, Member, Members},
@@ -121,10 +122,9 @@ pub struct World {
     pub imported: Members,
     /// Removals that a quorum has committed: the id, and the log up to the removal.
     pub removals: Vec<(u64, Vec<Entry>)>,
-    /// Whether an older copy has voted because no witness was in reach. The manual lists that loss,
-    /// and no rule holds after it.
+    /// Whether an older copy has voted because no witness was in reach. The manual lists that loss.
+    /// Only raft's messages show it afterwards, so the model stops there.
     pub is_lost: bool,
-    pub has_been_forced: bool,
     serial: u64,
 }
 
@@ -175,7 +175,6 @@ impl World {
             founders,
             removals: Vec::new(),
             is_lost: false,
-            has_been_forced: false,
             serial: 100,
         }
     }
@@ -334,7 +333,7 @@ impl World {
             Effect::StoreLineage(lineage) => stored.lineage = lineage,
             Effect::StoreContacts(contacts) => stored.contacts = contacts,
             Effect::Mark(mark) => {
-                assert!(mark != Mark::Superseded || self.has_been_forced, "nobody was forced");
+                stored.marks.retain(|present| discriminant(present) != discriminant(&mark));
                 stored.marks.insert(mark);
             }
             Effect::Unmark(mark) => assert!(stored.marks.remove(&mark), "{mark:?} is not set"),
@@ -345,15 +344,14 @@ impl World {
                 *data = Some(Data::new(identity, Some(founders)));
             }
             Effect::Join(identity) => *data = Some(Data::new(identity, None)),
-            Effect::Force(identity, fork) => {
+            Effect::Force(identity, forks) => {
                 let data = data.as_mut().expect("only data can be forced");
                 data.identity = identity;
                 let former = data.members();
-                let members = Arc::new(forced_members(&former, &data.identity, &url(at), fork));
+                let members = Arc::new(forced_members(&former, &data.identity, &url(at), &forks));
                 data.dismissed.extend(former.members.iter().cloned());
                 data.log.push(Entry { serial, members });
                 data.is_older_copy = false;
-                self.has_been_forced = true;
             }
             other => panic!("{other:?} is not durable"),
         }

@@ -161,7 +161,7 @@ impl Check {
             | Mutant::YieldWithoutQuorum
             | Mutant::ObeyRivalsRemoval
             | Mutant::RefuseForceBesideRival
-            | Mutant::RefuseRepeatedForce
+            | Mutant::AbandonForce
             | Mutant::DisownBinding => Self::Lifecycle,
             Mutant::CorruptWithoutMajority => Self::Comparison,
             Mutant::ServeDespiteCorruption => Self::MarkedCorrupt,

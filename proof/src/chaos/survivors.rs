@@ -60,7 +60,7 @@ impl Survivors {
         }
         let mut early_writes = JoinSet::new();
         for _ in 0..EARLY_WRITES {
-            for member in self.members.iter().copied() {
+            for &member in &self.members {
                 let prober = self.prober.clone();
                 early_writes.spawn(async move { prober.write(&member).await });
             }

@@ -11,7 +11,7 @@ use raft::{
 use crate::{
     config::ClusterEntry,
     error::Fatal,
-    lifecycle::{Effect, Fork, Lineage, Mark, Replicated, Stored, forced_members},
+    lifecycle::{Effect, Forks, Lineage, Mark, Replicated, Stored, forced_members},
     machine::{self, StateMachine},
     node::{data_dir::DataDir, markers::Marker},
     proto::Identity,
@@ -21,6 +21,10 @@ use crate::{
 
 /// Maximum bytes of entries that a force applies at once.
 const BATCH_BYTES: u64 = 16 << 20;
+
+/// Number of terms that a force skips for itself, and for each force that it supersedes. The others
+/// may have had later terms, and clients such as Patroni refuse a cluster whose term falls.
+const TERMS_PER_FORCE: u64 = 1000;
 
 /// Log and state of a member that belongs to a cluster, before its threads take them over.
 pub(in crate::node) struct Opened {
@@ -65,9 +69,12 @@ impl Disk {
             contacts: Marker::CONTACTS.parse(&self.dir, parse_contacts)?,
             ..Stored::default()
         };
-        for mark in [Mark::Removed, Mark::Superseded, Mark::Forcing] {
+        for mark in [Mark::Removed, Mark::FoundedTwice, Mark::Forcing] {
             stored.marks.extend(marker(mark).read(&self.dir)?.map(|_| mark));
         }
+        // The mark holds even if its fork cannot be read.
+        let fork = |text: String| u64::from_str_radix(text.trim(), 16).unwrap_or_default();
+        stored.marks.extend(Marker::SUPERSEDED.read(&self.dir)?.map(fork).map(Mark::Superseded));
         self.open(recovered)?;
         Ok(stored)
     }
@@ -83,6 +90,9 @@ impl Disk {
             Effect::StoreContacts(contacts) => {
                 let lines = contacts.iter().map(|it| format!("{:x}={}", it.id, it.url));
                 return Marker::CONTACTS.write(&self.dir, &Vec::from_iter(lines).join("\n"));
+            }
+            Effect::Mark(Mark::Superseded(fork)) => {
+                return Marker::SUPERSEDED.write(&self.dir, &format!("{fork:x}"));
             }
             Effect::Mark(mark) => return marker(*mark).write(&self.dir, ""),
             Effect::Unmark(mark) => return marker(*mark).delete(&self.dir),
@@ -100,7 +110,7 @@ impl Disk {
                 drop(self.data_dir.create_state(&name)?);
                 raftlog::join(&self.raft, identity, &name)?;
             }
-            Effect::Force(identity, fork) => self.force(identity, *fork, own_url)?,
+            Effect::Force(identity, forks) => self.force(identity, forks, own_url)?,
             _ => return Ok(()),
         }
         self.open(Recovered::read(&self.raft)?)
@@ -139,10 +149,10 @@ impl Disk {
     /// Applies the whole log, because entries beyond the stored commit index may have been
     /// acknowledged. Then replaces the members in the state. That needs no log entry: everyone who
     /// joins later begins with a snapshot.
-    fn force(&mut self, identity: &Identity, fork: Fork, own_url: &str) -> Result<(), Fatal> {
+    fn force(&mut self, identity: &Identity, forks: &Forks, own_url: &str) -> Result<(), Fatal> {
         let Opened { recovered, mut machine, .. } = self.take_opened()?;
         let commit = recovered.last.index;
-        let term = recovered.hard_state.term + 1;
+        let term = recovered.hard_state.term + TERMS_PER_FORCE * forks.count();
         let hard_state = Some(HardState { term, commit, ..HardState::default() });
         let persist = Persist { hard_state, sync: true, ..Persist::default() };
         LogWriter::new(self.raft.clone(), &recovered).write(&[persist])?;
@@ -160,7 +170,7 @@ impl Disk {
             machine.apply(&read.map_err(|cause| Fatal::storage("read the raft log", cause))?)?;
         }
         machine.flush()?;
-        let members = forced_members(&machine.members(), identity, own_url, fork);
+        let members = forced_members(&machine.members(), identity, own_url, forks);
         machine::store_founders(machine.engine(), &members, machine.position())
     }
 }
@@ -168,7 +178,8 @@ impl Disk {
 fn marker(mark: Mark) -> Marker {
     match mark {
         Mark::Removed => Marker::REMOVED,
-        Mark::Superseded => Marker::SUPERSEDED,
+        Mark::FoundedTwice => Marker::FOUNDED_TWICE,
+        Mark::Superseded(_) => Marker::SUPERSEDED,
         Mark::Forcing => Marker::FORCING,
     }
 }

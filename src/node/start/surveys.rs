@@ -46,6 +46,10 @@ impl Surveyor {
                 sleep(FORMING_PAUSE).await;
                 continue;
             };
+            let contradicted_by = running.status.borrow().contradicted_by;
+            if let Some(leader) = contradicted_by {
+                self.parts.lifecycle.notify(Event::Contradicted(leader));
+            }
             let wanted =
                 timeout(RUNNING_PAUSE, self.parts.lifecycle.survey_wanted.notified()).await;
             if wanted.is_ok()
@@ -138,10 +142,20 @@ impl Surveyor {
 
     /// Asks for a report. A running member introduces itself, so that a rival can ask back.
     async fn hello(&self, url: &str) -> Result<FoundingHello, CallError> {
-        match self.parts.handle.joined() {
-            Ok(running) => self.parts.client.hello_from(url, &running.directory).await,
-            Err(_) => self.parts.client.hello(url).await,
+        let Ok(running) = self.parts.handle.joined() else {
+            return self.parts.client.hello(url).await;
+        };
+        let directory = &running.directory;
+        let hello = self.parts.client.hello_from(url, directory).await?;
+        // The list may have a wrong URL for a member that this one has never reached.
+        if hello.cluster_id == running.identity.cluster_id {
+            for (id, _) in
+                directory.peers().iter().filter(|it| directory.connected_for(it.0).is_none())
+            {
+                hello.reached_urls.get(id).inspect(|url| directory.suggest(*id, url));
+            }
         }
+        Ok(hello)
     }
 
     /// Returns the founders that have promised never to take part in the cluster of a record.

@@ -25,7 +25,7 @@ pub(super) struct Address {
     pub reached: Option<String>,
     /// URL that the member last announced for itself.
     pub claimed: Option<String>,
-    /// URLs from this member's flags, until the member is reached.
+    /// URLs from this member's flags and from other peers, until the member is reached.
     pub suggested: Vec<String>,
     /// Whether the member's last stream to this one used TLS.
     pub calls_with_tls: bool,
@@ -33,8 +33,9 @@ pub(super) struct Address {
 
 impl Address {
     pub fn suggest(&mut self, url: &str) {
-        if self.suggested.len() < MAX_SUGGESTED {
-            self.suggested.push(url.to_owned());
+        if !self.suggested.iter().any(|known| known == url) {
+            self.suggested.insert(0, url.to_owned());
+            self.suggested.truncate(MAX_SUGGESTED);
         }
     }
 

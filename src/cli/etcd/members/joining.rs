@@ -9,7 +9,7 @@ use crate::{
     config::Config,
     error::Fatal,
     net::tls,
-    proto::{Member, Members},
+    proto::{FoundingHello, Member, Members},
     transport::PeerClient,
 };
 
@@ -48,7 +48,7 @@ async fn ask(client: &PeerClient, listed: &Initial) -> Result<Initial, Fatal> {
     let mut bound = None;
     for url in others.flat_map(Member::peer_urls) {
         let answer = client.hello(&url).await;
-        match answer.map(|hello| hello.members.filter(|_| hello.cluster_id != 0)) {
+        match answer.map(|hello| running_members(hello, &url)) {
             Ok(Some(members)) => match compare(listed, members) {
                 Ok(found) if found.own.incarnation == 0 => return Ok(found),
                 // This start is a repeated one, or the answer is of a leftover or a lagging member.
@@ -66,6 +66,17 @@ async fn ask(client: &PeerClient, listed: &Initial) -> Result<Initial, Fatal> {
             "list the running members in --initial-cluster, or write --initial-cluster-state=new",
         ),
     })
+}
+
+/// Returns the members in the answer of a running member. Adds `url` to that member's URLs, because
+/// it may not listen at the listed ones yet.
+fn running_members(hello: FoundingHello, url: &String) -> Option<Members> {
+    let mut members = hello.members.filter(|_| hello.cluster_id != 0)?;
+    let sender = members.members.iter_mut().find(|member| member.id == hello.member_id);
+    if let Some(sender) = sender.filter(|sender| !sender.peer_urls().contains(url)) {
+        sender.more_peer_urls.push(url.clone());
+    }
+    Some(members)
 }
 
 /// Finds this member among those of the cluster. Unlike in etcd, the others may differ from the
