@@ -34,7 +34,8 @@ fn create_member(dir: &Path) {
     drop(DataDir::open(dir.to_owned()).unwrap().open_raft().unwrap());
     create(dir, &["state-1/CURRENT", "state-9/CURRENT"]);
     create(dir, &MARKERS);
-    fs::write(dir.join("member-id"), "7\n").unwrap();
+    // A numbered directory with the id of another member would be a copy.
+    fs::write(dir.join("member-id"), if dir.ends_with("8") { "8\n" } else { "7\n" }).unwrap();
 }
 
 /// Returns all paths below a directory with the content of the files. Follows links. Of the raft
