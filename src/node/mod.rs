@@ -6,7 +6,7 @@
 //!
 //! | module | job |
 //! |---|---|
-//! | `start` | drives the [`lifecycle`](crate::lifecycle); this member's own address |
+//! | `start` | drives the [`lifecycle`]; this member's own address |
 //! | `running` | builds and starts the threads and tasks of a member |
 //! | `raft_task` | owns the replica: feeds it events and carries out its effects |
 //! | `log_thread` | only writer of the raft database |
