@@ -55,6 +55,10 @@ use nix::{
 /// Number of simulated clusters, one of which must show a bug: as many as `make test` runs.
 const SEEDS: u64 = 500;
 
+/// Number of simulated clusters that must pass without a bug. `tests/sim` runs all `SEEDS` that way,
+/// on all processors; one process may need longer than `PATIENCE` for them.
+const CONTROL_SEEDS: u64 = 50;
+
 /// Time after which a process is killed. Much longer than any process needs.
 const PATIENCE: Duration = Duration::from_secs(900);
 
@@ -212,7 +216,8 @@ fn the_tests_find_every_mutant() {
 #[test]
 #[ignore = "part of the_tests_find_every_mutant"]
 fn simulator_runs_until_a_seed_fails() {
-    for seed in 0..SEEDS {
+    let seeds = if std::env::var_os(VARIABLE).is_some() { SEEDS } else { CONTROL_SEEDS };
+    for seed in 0..seeds {
         println!("seed {seed}");
         if let Err(why) = simulator::run(seed, None) {
             panic!("{why}");
