@@ -38,7 +38,10 @@ use crate::{
     config::{MEMBER, member_data, stored_members},
     error::Fatal,
     raftlog::{FOUNDING_POSITION, Recovered},
-    storage::own_files::{self, RAFT, SNAP, holds_member},
+    storage::{
+        own_files::{self, RAFT, SNAP, holds_member},
+        rocks::{Budget, Kind, RocksEngine},
+    },
 };
 
 use step::Step;
@@ -215,7 +218,7 @@ impl MemberDir {
         } else if is_flat {
             steps.push(Step::CreateDir(self.moving()));
             steps.extend(self.delete_snapshots()?);
-            for path in own_files::lasting(&self.root).map_err(|cause| self.unreadable(cause))? {
+            for path in self.flat_files()? {
                 let target = self.moving().join(path.file_name().unwrap_or_default());
                 steps.extend(Step::moves(path, target));
             }
@@ -225,6 +228,22 @@ impl MemberDir {
         };
         steps.extend(Step::moves(source, self.data()));
         Ok(steps)
+    }
+
+    /// Returns the member's files in the `--data-dir` itself. Of the state directories only the one
+    /// that the raft database names is surely the member's: any other may be somebody's copy.
+    fn flat_files(&self) -> Result<Vec<PathBuf>, Fatal> {
+        let mut files = own_files::lasting(&self.root).map_err(|cause| self.unreadable(cause))?;
+        let places = [self.root.clone(), self.moving()];
+        // Without its log the member cannot start, so no state that moves is ever deleted.
+        let Some(place) = places.iter().find(|dir| own_files::holds_log(dir)) else {
+            return Ok(files);
+        };
+        let raft = RocksEngine::open(&place.join(RAFT), Kind::Raft, &Budget::default())?;
+        let live = Recovered::read(&raft)?.live_state.map(|name| self.root.join(name));
+        let states = own_files::states(&self.root).map_err(|cause| self.unreadable(cause))?;
+        files.retain(|path| !states.contains(path) || live.as_ref() == Some(path));
+        Ok(files)
     }
 
     /// Returns the steps that delete the snapshots of the earlier layout, as every start did.
@@ -317,7 +336,7 @@ impl MemberDir {
             return Ok(());
         }
         drop(raft);
-        let files = own_files::lasting(&self.root).map_err(|cause| self.unreadable(cause))?;
+        let files = self.flat_files()?;
         let mut steps = self.delete_snapshots()?;
         steps.extend(files.into_iter().map(Step::Delete));
         steps.iter().try_for_each(Step::run)

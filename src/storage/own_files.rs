@@ -38,11 +38,15 @@ const FILES: [&str; 13] = [
 /// Returns whether a member has stored data directly in this directory. A member that has lost its
 /// raft database counts too, so that its start fails and founds no empty cluster.
 pub fn holds_member(dir: &Path) -> bool {
+    let has_marker = ["member-id", "watermark-log"].iter().any(|name| dir.join(name).is_file());
+    holds_log(dir) || (has_marker && states(dir).is_ok_and(|states| !states.is_empty()))
+}
+
+/// Returns whether a member's raft database lies directly in this directory.
+pub fn holds_log(dir: &Path) -> bool {
     // Only reads the manifest. Other programs have a RocksDB database named `raft`, too.
     let families = DB::list_cf(&Options::default(), dir.join(RAFT)).unwrap_or_default();
-    let has_log = RAFT_FAMILIES.iter().all(|own| families.iter().any(|name| name == own.name()));
-    let has_marker = ["member-id", "watermark-log"].iter().any(|name| dir.join(name).is_file());
-    has_log || (has_marker && states(dir).is_ok_and(|states| !states.is_empty()))
+    RAFT_FAMILIES.iter().all(|own| families.iter().any(|name| name == own.name()))
 }
 
 /// Returns the databases and small files in a member's directory. The raft database comes last.

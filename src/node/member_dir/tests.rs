@@ -5,10 +5,17 @@ use std::{collections::BTreeMap, os::unix::fs::symlink};
 use tempfile::TempDir;
 
 use super::*;
+use crate::{proto::Identity, raftlog};
 
 /// Files of other people, with names that resemble ours.
-const FOREIGN: [&str; 5] =
-    ["snap/backup.db", "state-2024/notes", "state-1.bak/CURRENT", "watermark.png", ".tmpAbCdEf"];
+const FOREIGN: [&str; 6] = [
+    "snap/backup.db",
+    "state-2024/notes",
+    "state-20240101/CURRENT",
+    "state-1.bak/CURRENT",
+    "watermark.png",
+    ".tmpAbCdEf",
+];
 
 const MARKERS: [&str; 8] = [
     "forcing",
@@ -31,21 +38,25 @@ fn create(dir: &Path, names: &[&str]) {
 }
 
 fn create_member(dir: &Path) {
-    drop(DataDir::open(dir.to_owned()).unwrap().open_raft().unwrap());
-    create(dir, &["state-1/CURRENT", "state-9/CURRENT"]);
+    let raft = DataDir::open(dir.to_owned()).unwrap().open_raft().unwrap();
+    let identity = Identity { cluster_id: 1, member_id: 7, incarnation: 1 };
+    raftlog::found(&raft, &identity, "state-9").unwrap();
+    create(dir, &["state-9/CURRENT"]);
     create(dir, &MARKERS);
     // A numbered directory with the id of another member would be a copy.
     fs::write(dir.join("member-id"), if dir.ends_with("8") { "8\n" } else { "7\n" }).unwrap();
 }
 
 /// Returns all paths below a directory with the content of the files. Follows links. Of the raft
-/// database, whose files differ from run to run, only `CURRENT` counts.
+/// database, whose files differ from run to run, only `IDENTITY` counts, by its name.
 fn tree(root: &Path) -> BTreeMap<String, Vec<u8>> {
     let mut found = BTreeMap::new();
     for entry in fs::read_dir(root).into_iter().flatten() {
         let path = entry.unwrap().path();
         let name = path.file_name().unwrap().to_str().unwrap();
-        if !root.ends_with(RAFT) || name == "CURRENT" {
+        if root.ends_with(RAFT) {
+            found.extend((name == "IDENTITY").then(|| (name.to_owned(), Vec::new())));
+        } else {
             found
                 .extend(tree(&path).into_iter().map(|(at, bytes)| (format!("{name}/{at}"), bytes)));
             found.insert(name.to_owned(), fs::read(&path).unwrap_or_default());
@@ -82,10 +93,10 @@ fn crash_at_each_step(prepare: impl Fn(&MemberDir)) -> BTreeMap<String, Vec<u8>>
     for name in FOREIGN {
         assert_eq!(expected[name], name.as_bytes());
     }
-    for name in MARKERS.iter().chain(&["state-1/CURRENT", "state-9/CURRENT"]) {
+    for name in MARKERS.iter().chain(&["state-9/CURRENT"]) {
         assert_eq!(expected[&format!("member/metastore/{name}")], name.as_bytes());
     }
-    assert!(expected.contains_key("member/metastore/raft/CURRENT"));
+    assert!(expected.contains_key("member/metastore/raft/IDENTITY"));
     let is_foreign = |path: &str| FOREIGN.iter().any(|name| Path::new(name).starts_with(path));
     let left = expected.keys().find(|path| !path.starts_with(MEMBER) && !is_foreign(path));
     assert_eq!(left, None);
