@@ -116,10 +116,10 @@ pub(super) fn outranked(id: u64, mark: Mark) -> String {
     )
 }
 
-/// Describes a rival. `is_forced` says whether the sides have parted by two forces.
+/// Describes a rival. `is_forced` says whether the sides have parted by a force.
 fn two_sides(rival: &Report, is_forced: bool) -> String {
-    let parted = if is_forced { "forced" } else { "founded" };
-    format!("the cluster was {parted} twice: {} has another log than this member", place(rival))
+    let parted = if is_forced { "split by a force" } else { "founded twice" };
+    format!("the cluster was {parted}: {} has another log than this member", place(rival))
 }
 
 pub(super) fn rival_with_quorum(rival: &Report, is_forced: bool) -> String {

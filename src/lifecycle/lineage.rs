@@ -53,11 +53,6 @@ impl Forks {
         Self(forks)
     }
 
-    /// Returns the number of forces that are known.
-    pub fn count(&self) -> u64 {
-        self.0.len() as u64
-    }
-
     /// Returns whether the newest force came after the fork `other`, and knew of it.
     pub(super) fn supersede(&self, other: u64) -> bool {
         self.0.split_first().is_some_and(|(_, known)| other == 0 || known.contains(&other))

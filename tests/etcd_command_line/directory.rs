@@ -122,6 +122,7 @@ async fn swapping_member_restores_and_deleting_it_wipes() {
     let site = Site::new();
     save_two(&site).await;
     let member = site.place.path("m0.etcd/member");
+    let mut last_term = None;
     for file in [Some("new"), Some("old"), None] {
         if let Some(file) = file {
             let own = format!("--name m0 --initial-advertise-peer-urls {}", site.peer_url(0));
@@ -133,6 +134,9 @@ async fn swapping_member_restores_and_deleting_it_wipes() {
         }
         let running = site.serve(0, &[]).await;
         assert_eq!(site.endpoint(0).get("key").await.as_deref(), file);
+        let term = site.endpoint(0).try_status().await.expect("a status")["term"].as_u64();
+        assert!(file.is_none() || term > last_term, "{last_term:?}, then {term:?}");
+        last_term = term;
         assert!(member.join("wal").is_dir() && fs::read(member.join("snap/db")).is_err());
         drop(running);
         fs::remove_dir_all(&member).expect("wipe the member");

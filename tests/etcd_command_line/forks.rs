@@ -218,6 +218,19 @@ async fn a_force_spares_a_running_majority_and_a_mistaken_one_can_be_corrected()
 }
 
 #[tokio::test]
+async fn the_term_does_not_fall_by_a_force_that_knows_no_earlier_one() {
+    let site = Site::new();
+    drop(found(&site, [0, 1, 2], "old").await);
+    let mut last_term = 0;
+    for member in [0, 1, 2] {
+        let _forced = site.serve(member, &[FORCE]).await;
+        let term = status_number(&site, member, "term").await;
+        assert!(term > last_term, "{last_term}, then {term} on member {member}");
+        last_term = term;
+    }
+}
+
+#[tokio::test]
 async fn a_forced_cluster_grows_again() {
     let site = Site::new();
     drop(found(&site, [0, 1], "value").await);

@@ -1,4 +1,4 @@
-//! What scripts wait for while a member joins.
+//! Tests of the pages and calls that scripts wait for while a member joins.
 
 use std::os::unix::net::UnixDatagram;
 

@@ -8,6 +8,7 @@ use raft::{
     eraftpb::{ConfState, HardState},
 };
 
+use super::term::term_after_break;
 use crate::{
     config::ClusterEntry,
     error::Fatal,
@@ -21,10 +22,6 @@ use crate::{
 
 /// Maximum bytes of entries that a force applies at once.
 const BATCH_BYTES: u64 = 16 << 20;
-
-/// Number of terms that a force skips for itself, and for each force that it supersedes. The others
-/// may have had later terms, and clients such as Patroni refuse a cluster whose term falls.
-const TERMS_PER_FORCE: u64 = 1000;
 
 /// Log and state of a member that belongs to a cluster, before its threads take them over.
 pub(in crate::node) struct Opened {
@@ -152,7 +149,7 @@ impl Disk {
     fn force(&mut self, identity: &Identity, forks: &Forks, own_url: &str) -> Result<(), Fatal> {
         let Opened { recovered, mut machine, .. } = self.take_opened()?;
         let commit = recovered.last.index;
-        let term = recovered.hard_state.term + TERMS_PER_FORCE * forks.count();
+        let term = term_after_break(recovered.hard_state.term);
         let hard_state = Some(HardState { term, commit, ..HardState::default() });
         let persist = Persist { hard_state, sync: true, ..Persist::default() };
         LogWriter::new(self.raft.clone(), &recovered).write(&[persist])?;

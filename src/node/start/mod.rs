@@ -6,6 +6,7 @@
 //! | `disk` | durable state and durable effects of the lifecycle |
 //! | `surveys` | asks the other members for the lifecycle |
 //! | `restored` | creates the data directory of a cluster that starts from a backup |
+//! | `term` | term of a forced or restored cluster |
 //! | `passwords` | makes imported members agree on the hashes of passwords |
 //! | `own_address` | this member's own URL: where it listens, and how the others learn it |
 //! | `peer_tls` | change of the members' connections from http to https |
@@ -19,3 +20,4 @@ pub mod passwords;
 pub mod peer_tls;
 pub mod restored;
 pub mod surveys;
+mod term;

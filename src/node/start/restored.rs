@@ -7,7 +7,7 @@ use std::{
 
 use raft::eraftpb::HardState;
 
-use super::passwords::OWN_SALTS;
+use super::{passwords::OWN_SALTS, term::term_after_break};
 use crate::{
     config::member_data,
     error::Fatal,
@@ -176,7 +176,8 @@ fn found_with_data<T>(
     };
     raftlog::found(&raft, &identity, &name)?;
     let log = Recovered::read(&raft)?;
-    if let Some(term) = etcd_term.filter(|term| *term > log.hard_state.term) {
+    let term = etcd_term.unwrap_or_else(|| term_after_break(log.hard_state.term));
+    if term > log.hard_state.term {
         let hard_state = Some(HardState { term, ..log.hard_state.clone() });
         LogWriter::new(raft, &log).write(&[Persist {
             hard_state,
