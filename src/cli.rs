@@ -228,9 +228,9 @@ pub struct Args {
     #[arg(default_value = "1.5MiB", value_parser = parse_size, help_heading = "Limits")]
     pub max_request_bytes: u64,
 
-    /// Maximum size of the answer to a range read that is not streamed; at most 1GiB.
+    /// Maximum size of the answer to a Range request or a read-only transaction; at most 2GiB.
     #[arg(long, env = "METASTORE_MAX_RESPONSE_BYTES", hide_env = true, value_name = "SIZE")]
-    #[arg(default_value = "256MiB", value_parser = parse_size, help_heading = "Limits")]
+    #[arg(default_value = "2GiB", value_parser = parse_size, help_heading = "Limits")]
     pub max_response_bytes: u64,
 
     /// Size of the data beyond which this member raises the NOSPACE alarm; 0 = never. Until the

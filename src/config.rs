@@ -41,8 +41,8 @@ pub const HEARTBEAT_TICKS: usize = 1;
 /// each other's entries.
 pub const MAX_REQUEST_BYTES_CEILING: u64 = 16 << 20;
 
-/// Maximum of `--max-response-bytes`. Several such answers may be in memory at the same time.
-pub const MAX_RESPONSE_BYTES_CEILING: u64 = 1 << 30;
+/// Maximum of `--max-response-bytes`. No gRPC message is larger.
+pub const MAX_RESPONSE_BYTES_CEILING: u64 = 2 << 30;
 
 /// Maximum length of an election timeout, in heartbeat intervals. A longer one is probably a wrong
 /// unit, and a follower would practically never start an election.
@@ -201,7 +201,7 @@ impl Config {
         }
         Err(Fatal::new(
             format!("--max-response-bytes is {size} bytes"),
-            format!("use twice --max-request-bytes ({least}) to 1GiB; the default is 256MiB"),
+            format!("use twice --max-request-bytes ({least}) to 2GiB, which is the default"),
         ))
     }
 

@@ -3,6 +3,8 @@
 
 mod process;
 
+#[path = "grpc/large.rs"]
+mod large;
 #[path = "grpc/leader.rs"]
 mod leader;
 #[path = "grpc/limits.rs"]

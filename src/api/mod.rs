@@ -52,8 +52,8 @@ pub const MAX_IN_FLIGHT: usize = 16_384;
 /// Maximum number of concurrent long-running calls: streams, and waits for a lock or an election.
 pub const MAX_LASTING: usize = 32_768;
 
-/// Maximum size of the response to one Range request, in bytes.
-pub const MAX_RESPONSE_BYTES: u64 = 256 << 20;
+/// Maximum size of the response to one Range request, in bytes: that of a gRPC message.
+pub const MAX_RESPONSE_BYTES: u64 = 2 << 30;
 
 /// Maximum memory for request bodies, in bytes, summed over all requests.
 pub const BODY_MEMORY_BYTES: usize = 256 << 20;

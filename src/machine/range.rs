@@ -201,8 +201,17 @@ fn select<R: Reader>(
 }
 
 /// Returns the limit of a request; without a limit, the maximum.
-fn limit(request: &RangeRequest) -> u64 {
+pub(super) fn limit(request: &RangeRequest) -> u64 {
     u64::try_from(request.limit).ok().filter(|&limit| limit != 0).unwrap_or(u64::MAX)
+}
+
+/// Returns how many pairs are read, in the order of their keys, before they are sorted.
+///
+/// One pair more than the limit shows whether there are more. etcd reads no more than that from the
+/// store, unless the request has a sort order or filters. A sort target alone does not count.
+pub(super) fn pairs_to_sort(request: &RangeRequest) -> u64 {
+    let is_plain = request.sort_order() == SortOrder::None && !has_filters(request);
+    if is_plain || is_in_key_order(request) { limit(request).saturating_add(1) } else { u64::MAX }
 }
 
 /// Returns whether a request needs the values of most keys that it passes.
@@ -229,7 +238,7 @@ pub fn is_in_key_order(request: &RangeRequest) -> bool {
 }
 
 /// Returns whether a pair passes the revision filters of a request.
-fn passes(request: &RangeRequest, pair: &PairRef<'_>) -> bool {
+pub(super) fn passes(request: &RangeRequest, pair: &PairRef<'_>) -> bool {
     let within = |revision: u64, min: i64, max: i64| {
         let revision = revision.cast_signed();
         (min == 0 || revision >= min) && (max == 0 || revision <= max)
@@ -260,11 +269,7 @@ impl<'a> Selection<'a> {
             (target, SortOrder::None) => Some((target, SortOrder::Ascend)),
             (target, order) => Some((target, order)),
         };
-        // One pair more than the limit shows whether there are more. etcd reads no more than that
-        // from the store, unless the request has a sort order or filters. A sort target alone does
-        // not count.
-        let plain = request.sort_order() == SortOrder::None && !has_filters(request);
-        let taken = if order.is_none() || plain { limit.saturating_add(1) } else { u64::MAX };
+        let taken = pairs_to_sort(request);
         Self { request, limit, order, taken, max_bytes, bytes: 0, matched: 0, pairs: Vec::new() }
     }
 

@@ -13,7 +13,7 @@ use bytes::Bytes;
 
 use super::{
     kv::{check_put, delete_range, etcd_put},
-    range::{header, range},
+    range::{header, is_in_key_order, range},
     stop::Stopped,
     store::read_view::{Keys, ReadView},
     writes::Writes,
@@ -35,12 +35,12 @@ use crate::{
 pub use duplicates::{DuplicateKey, check_duplicates};
 
 /// Operations that a transaction executes, selected by its comparisons.
-struct Chosen<'a> {
-    succeeded: bool,
-    ops: Vec<Op<'a>>,
+pub(super) struct Chosen<'a> {
+    pub succeeded: bool,
+    pub ops: Vec<Op<'a>>,
 }
 
-enum Op<'a> {
+pub(super) enum Op<'a> {
     Range(&'a RangeRequest),
     Put(&'a PutRequest),
     DeleteRange(&'a DeleteRangeRequest),
@@ -63,6 +63,27 @@ pub(super) fn txn<R: Reader>(
     check_puts(writes, &chosen)?;
     check_ranges(&writes.moment(), &chosen)?;
     carry_out(writes, &chosen, &mut max_bytes)
+}
+
+/// Selects and checks the operations of a transaction that only reads.
+pub(super) fn choose_reads<'a, R: Reader>(
+    moment: &ReadView<'_, R>,
+    request: &'a TxnRequest,
+) -> Stopped<Chosen<'a>> {
+    if has_write(request) {
+        return Err(Refused::InvalidOperation.into());
+    }
+    let chosen = choose(moment, request)?;
+    check_ranges(moment, &chosen)?;
+    Ok(chosen)
+}
+
+/// Returns whether any range in a transaction has another order than that of the keys.
+pub(super) fn has_sort(request: &TxnRequest) -> bool {
+    any(
+        request,
+        &|request| matches!(request, Request::RequestRange(range) if !is_in_key_order(range)),
+    )
 }
 
 /// Returns whether any branch of a transaction puts a key.

@@ -7,7 +7,9 @@ use bytes::Bytes;
 use super::{
     BackupError, Check, Exported, RevisionChanges, Right, Ruled, SharedAuth, backup, compaction,
     hash::{self, KvHash, StateHash},
+    large_response::{Encoder, LongResult, Query, Recipient, separated},
     range::{self, EncodedRange},
+    sorted_range::{self, LongRead},
     stop::{Stopped, ruled},
     store::{
         cache::RecordCache,
@@ -198,6 +200,43 @@ impl<E: Engine> View<E> {
         take: &mut dyn FnMut(PairRef<'_>) -> bool,
     ) -> Ruled<Streamed> {
         self.read(request.revision, |moment| range::stream(moment, request, &self.counts, take))
+    }
+
+    /// Like [`View::stream`], in the sort order of the request and in bounded memory.
+    ///
+    /// # Errors
+    /// As [`View::range`], but the refusal of the size comes after the pairs that fit.
+    pub fn stream_sorted(
+        &self,
+        request: &RangeRequest,
+        mut max_bytes: u64,
+        read: LongRead<'_>,
+        take: &mut dyn FnMut(PairRef<'_>) -> io::Result<()>,
+    ) -> LongResult<Streamed> {
+        self.read(request.revision, |moment| {
+            separated(sorted_range::stream(moment, request, read, &mut |pair| {
+                let left = max_bytes.checked_sub(pair.encoded_len() as u64);
+                max_bytes = left.ok_or(Refused::ResponseTooLarge)?;
+                Ok(take(pair)?)
+            }))
+        })
+    }
+
+    /// Encodes what [`View::range`] or [`View::txn`] would return, in pieces and in bounded memory.
+    ///
+    /// # Errors
+    /// As [`View::txn`]. Also refused when the response is too large for a gRPC message.
+    pub fn encode_response(
+        &self,
+        query: &Query,
+        max_bytes: u64,
+        read: LongRead<'_>,
+        recipient: &mut dyn Recipient,
+    ) -> LongResult<()> {
+        self.read(query.oldest_revision(), |moment| {
+            let encoder = Encoder { moment, counts: &self.counts, read, max_bytes };
+            separated(encoder.encode(query, recipient))
+        })
     }
 
     /// Like [`View::stream`], but `take` may skip keys: if it breaks with a later key, the stream

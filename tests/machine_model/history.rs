@@ -1,17 +1,20 @@
 //! Runs one history on the state machine, on the model, and on a member that drops no obsolete
 //! data.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, io};
 
 use bytes::Bytes;
 use metastore::{
-    machine::{AppliedBatch, EncodedRange, LeaseChange, RevisionChanges, StateMachine, command},
+    machine::{
+        AppliedBatch, EncodedRange, LeaseChange, LongRead, Query, Recipient, RevisionChanges,
+        StateMachine, View, command,
+    },
     proto::{
         Caller, Change, Command, Founder, FoundingRecord, KeyRecord, LeaseRecord, Outcome, Put,
         Refused, RequestId, Unit,
         command::Op,
         etcdserverpb::{
-            RangeRequest, RangeResponse,
+            RangeRequest, RangeResponse, ResponseHeader,
             range_request::{SortOrder, SortTarget},
         },
         mvccpb::KeyValue,
@@ -21,7 +24,7 @@ use metastore::{
     version::PROTOCOL,
 };
 use proptest::prelude::*;
-use prost::Message as _;
+use prost::Message;
 use raft::eraftpb::{Entry, EntryType};
 
 use super::{
@@ -252,11 +255,13 @@ impl<S: Store> History<S> {
             let encoded = view.encoded_range(&range, u64::MAX).unwrap().map(decode);
             prop_assert_eq!(encoded, model.range(&range));
             self.check_stream(&range)?;
+            prop_assert_eq!(in_pieces(&view, Query::Range(range.clone())), model.range(&range));
         }
         for txn in &reads.txns {
             let mut txn = txn.clone();
             place_txn(&mut txn, model.revision());
             prop_assert_eq!(view.txn(&txn, u64::MAX).unwrap(), model.read_txn(&txn));
+            prop_assert_eq!(in_pieces(&view, Query::Txn(txn.clone())), model.read_txn(&txn));
         }
         self.check_every_revision(reads)?;
         prop_assert_eq!(view.hash().unwrap(), self.hoarder.view().hash().unwrap());
@@ -334,6 +339,39 @@ impl<S: Store> History<S> {
 fn decode(range: EncodedRange) -> RangeResponse {
     let encoded = [range.head.encode_to_vec(), range.kvs.concat()].concat();
     RangeResponse::decode(encoded.as_slice()).unwrap()
+}
+
+/// Response that was encoded in pieces.
+#[derive(Default)]
+struct Collected {
+    announced: Option<u32>,
+    encoded: Vec<u8>,
+}
+
+impl Recipient for Collected {
+    fn header(&self, revision: u64) -> ResponseHeader {
+        ResponseHeader { revision: revision as i64, ..ResponseHeader::default() }
+    }
+
+    fn begin(&mut self, bytes: u32) -> io::Result<()> {
+        self.announced = Some(bytes);
+        Ok(())
+    }
+
+    fn take(&mut self, piece: Bytes) -> io::Result<()> {
+        self.encoded.extend(piece);
+        Ok(())
+    }
+}
+
+/// Answers a query as if its response were too large for the memory.
+fn in_pieces<M: Message + Default>(view: &View<impl Engine>, query: Query) -> Result<M, Refused> {
+    let mut collected = Collected::default();
+    let read = LongRead { scratch: &std::env::temp_dir(), check: &|| Ok(()) };
+    let result = view.encode_response(&query, u64::MAX, read, &mut collected).unwrap();
+    assert_eq!(collected.announced, result.is_ok().then_some(collected.encoded.len() as u32));
+    result?.unwrap();
+    Ok(M::decode(collected.encoded.as_slice()).unwrap())
 }
 
 fn event(change: &Change) -> Event {

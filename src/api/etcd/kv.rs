@@ -18,7 +18,7 @@ use crate::{
         auth::Requester,
         reads::{AnswerMemory, NoRoom, ReadThread},
     },
-    machine::{EncodedRange, View, txn::has_write},
+    machine::{EncodedRange, Query, View, txn::has_write},
     metrics::Trace,
     proto::{
         Compact,
@@ -71,6 +71,15 @@ impl Kv {
     }
 }
 
+/// Outcome of an attempt to build the response to a Range request in memory.
+enum RangeRead {
+    Answered(Response),
+    /// There is too little memory to keep a response of so many bytes until it is sent.
+    NeedsMemory(usize),
+    /// The response has to be encoded while it is sent.
+    Large,
+}
+
 impl Etcd {
     async fn range(&self, request: RangeRequest) -> Result<Response, Status> {
         Trace::with(|trace| trace.set_key(&request.key));
@@ -79,24 +88,30 @@ impl Etcd {
         loop {
             let reading = self.may_read(&view, &request.key, &request.range_end)?;
             match self.read_range(&view, &request, memory).await? {
-                Ok(answer) => {
+                RangeRead::Answered(answer) => {
                     self.confirm(&view, reading)?;
                     return Ok(answer);
                 }
-                Err(bytes) => memory = Some(self.shared.reads.memory_later(bytes).await),
+                RangeRead::NeedsMemory(bytes) => {
+                    memory = Some(self.shared.reads.memory_later(bytes).await);
+                }
+                // Boxed, so that it does not enlarge the future of every call.
+                RangeRead::Large => {
+                    return Box::pin(self.large_answer(view, Query::Range(request))).await;
+                }
             }
         }
     }
 
-    /// Answers a Range request. `taken` is memory that was already reserved for the response. If
-    /// there is too little memory to keep the response until it is sent, returns its size in bytes.
+    /// Tries to build the response to a Range request in memory. `taken` is memory that was already
+    /// reserved for it.
     async fn read_range(
         &self,
         view: &View<RocksEngine>,
         request: &RangeRequest,
         taken: Option<AnswerMemory>,
-    ) -> Result<Result<Response, usize>, Status> {
-        let max_bytes = self.shared.limits.max_response_bytes;
+    ) -> Result<RangeRead, Status> {
+        let max_bytes = self.max_buffered_bytes();
         let place = match taken {
             Some(taken) => ReadThread::Aside(Some(taken)),
             None => self.place(view, request).await?,
@@ -112,15 +127,17 @@ impl Etcd {
                 (self.read_with(self.shared.reads.disk_slot().await, aside()).await?, None)
             }
         };
-        let EncodedRange { mut head, kvs } = self.ruled(answer)?;
+        let Some(EncodedRange { mut head, kvs }) = self.buffered(answer)? else {
+            return Ok(RangeRead::Large);
+        };
         self.complete(&mut head.header);
         let bytes = head.encoded_len() + kvs.iter().map(Bytes::len).sum::<usize>();
         let Ok(memory) = self.shared.reads.memory_after(memory, bytes) else {
-            return Ok(Err(bytes));
+            return Ok(RangeRead::NeedsMemory(bytes));
         };
         let is_encoded = !kvs.is_empty();
         let answer = with_memory(unary::answer(head, kvs), memory);
-        Ok(Ok(if is_encoded { held(answer) } else { encoded_aside(answer).await }))
+        Ok(RangeRead::Answered(if is_encoded { held(answer) } else { encoded_aside(answer).await }))
     }
 
     async fn range_stream(&self, request: RangeRequest) -> Result<Response, Status> {
@@ -129,8 +146,7 @@ impl Etcd {
         // begins.
         let slot = self.shared.reads.stream_slot().await;
         let view = self.view_for(&request).await?;
-        let reading = self.may_read(&view, &request.key, &request.range_end)?;
-        Ok(unary::answers(range_stream::start(self, slot, view, request, reading)))
+        range_stream::start(self, slot, view, request)
     }
 
     async fn put(&self, request: PutRequest) -> Result<Response, Status> {
@@ -242,7 +258,7 @@ impl Etcd {
     async fn read_txn(&self, request: TxnRequest) -> Result<Response, Status> {
         let view =
             if checks::is_serializable(&request) { self.view()? } else { self.read_keys().await? };
-        let max_bytes = self.shared.limits.max_response_bytes;
+        let max_bytes = self.max_buffered_bytes();
         let asked = Arc::new((view, request));
         let mut memory = None;
         loop {
@@ -251,7 +267,11 @@ impl Etcd {
             let permitted = permitted.map_err(|refused| self.refused(refused))?;
             let answer = self.scan(move || Ok(reading.0.txn(&reading.1, max_bytes))).await?;
             self.confirm(&asked.0, permitted)?;
-            let mut answer = self.ruled(answer)?;
+            let Some(mut answer) = self.buffered(answer)? else {
+                drop(memory);
+                let (view, request) = Arc::unwrap_or_clone(asked);
+                return Box::pin(self.large_answer(view, Query::Txn(request))).await;
+            };
             self.complete(&mut answer.header);
             let bytes = answer.encoded_len();
             if let Ok(memory) = reads.memory_after(memory.take(), bytes) {

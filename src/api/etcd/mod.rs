@@ -11,10 +11,12 @@ mod election;
 mod hashes;
 mod health;
 mod kv;
+mod large_answer;
 mod leader;
 mod lease;
 mod line;
 mod lock;
+mod long_read;
 mod maintenance;
 mod meter;
 mod methods;
@@ -41,6 +43,10 @@ use tonic::{Code, Status, codegen::Service as _, service::Routes};
 
 pub use super::etcd::maintenance::{ETCD_VERSION, cluster_version};
 pub(super) use super::etcd::methods::{Duration, Method, Needs};
+pub(super) use super::etcd::{
+    large_answer::LargeAnswer,
+    unary::{GRPC, HEAD_BYTES, message_head},
+};
 use super::{
     Limits,
     auth::{Credentials, Denials, Identities, ReadGrant, Requester, Unidentified},

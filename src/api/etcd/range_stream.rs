@@ -1,27 +1,22 @@
-//! The RangeStream call: sends a range of any size in pieces. The store is read only as fast as the
-//! client takes the pieces (backpressure), and only one piece at a time is built in memory. Only a
-//! sort order other than the key order needs the whole range in memory.
+//! The RangeStream call: sends a range of any size as several messages, of which only one at a time
+//! is built in memory. The last one has the header and the count.
 
-use std::{
-    mem,
-    pin::Pin,
-    task::{Context, Poll},
-    time::Duration,
-};
+use std::{io, mem, sync::Arc};
 
-use futures_util::Stream;
+use axum::response::Response;
 use prost::Message;
-use tokio::{runtime, sync::mpsc, time};
 use tonic::Status;
 
-use super::{Etcd, status::Error};
+use super::{
+    Etcd,
+    long_read::{self, PieceSender},
+    unary,
+};
 use crate::{
-    api::{
-        auth::ReadGrant,
-        reads::{AnswerMemory, StreamSlot},
-    },
-    machine::{PairRef, Streamed, View, is_in_key_order},
+    api::reads::{AnswerMemory, StreamSlot},
+    machine::{LongRead, LongResult, Query, Ruled, Streamed, View, is_in_key_order},
     proto::{
+        Refused,
         etcdserverpb::{RangeRequest, RangeResponse, RangeStreamResponse},
         mvccpb::KeyValue,
     },
@@ -31,232 +26,114 @@ use crate::{
 /// Size in bytes at which a piece is sent.
 const PIECE_BYTES: usize = 1 << 20;
 
-/// Capacity of the channel between the reading thread and the connection, in pieces.
-const WAITING_PIECES: usize = 1;
-
-/// Time after which a stream is aborted because its client takes no piece. An open stream holds a
-/// snapshot of the store, which keeps the store from removing the data in it.
-const STALL_TIMEOUT: Duration = Duration::from_secs(120);
-
-type Piece = Result<RangeStreamResponse, Status>;
-
-/// Pieces of a response.
-#[derive(Debug)]
-pub struct Pieces {
-    pieces: mpsc::Receiver<Piece>,
-    /// Whether the last piece or an error was received.
-    ended: bool,
-}
-
-impl Stream for Pieces {
-    type Item = Piece;
-
-    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Piece>> {
-        if self.ended {
-            return Poll::Ready(None);
-        }
-        let polled = self.pieces.poll_recv(cx).map(|piece| {
-            // An incomplete response must end with an error, so that it does not look complete.
-            piece.unwrap_or_else(|| {
-                Err(Status::aborted("etcdserver: the range was read too slowly; start again"))
-            })
-        });
-        if let Poll::Ready(piece) = &polled {
-            self.ended = match piece {
-                Ok(RangeStreamResponse { range_response }) => {
-                    range_response.as_ref().is_some_and(|range| range.header.is_some())
-                }
-                Err(_) => true,
-            };
-        }
-        polled.map(Some)
-    }
-}
-
-/// Starts a thread that reads a range. Returns the pieces of the response.
+/// Starts a thread that reads a range. Returns the response.
 pub(super) fn start(
     etcd: &Etcd,
     slot: StreamSlot,
     view: View<RocksEngine>,
     request: RangeRequest,
-    reading: ReadGrant,
-) -> Pieces {
-    let (sender, pieces) = mpsc::channel(WAITING_PIECES);
-    let permit = Some((view.clone(), reading));
-    let mut sending = RangeSender {
-        etcd: etcd.clone(),
-        sender,
-        slot,
-        runtime: runtime::Handle::current(),
-        permit,
-    };
-    tokio::task::spawn_blocking(move || sending.run(&view, &request));
-    Pieces { pieces, ended: false }
-}
-
-/// State of the reading thread.
-struct RangeSender {
-    etcd: Etcd,
-    sender: mpsc::Sender<Piece>,
-    slot: StreamSlot,
-    runtime: runtime::Handle,
-    /// Permission for the read, until the first piece shows that the store is being read at a fixed
-    /// revision.
-    permit: Option<(View<RocksEngine>, ReadGrant)>,
-}
-
-impl RangeSender {
-    fn run(&mut self, view: &View<RocksEngine>, request: &RangeRequest) {
-        let mut kvs = Vec::new();
-        // The memory is in use until the last piece is sent.
-        let (last, _memory) = if is_in_key_order(request) {
-            (self.read(view, request, &mut kvs), None)
+) -> Result<Response, Status> {
+    let query = Arc::new(Query::Range(request.clone()));
+    let pieces = long_read::start(etcd, slot, view, query, move |sender, view, read| {
+        let mut gatherer = Gatherer { sender, kvs: Vec::new(), bytes: 0, memory: None };
+        let streamed = if is_in_key_order(&request) {
+            gatherer.read_in_key_order(view, &request)?
         } else {
-            match self.sort(view, request) {
-                Ok((sorted, memory)) => (Ok(self.cut(sorted, &mut kvs)), memory),
-                Err(status) => (Err(status), None),
-            }
+            gatherer.read_sorted(view, &request, read)?
         };
-        match last {
-            Ok(Some(last)) => {
-                let Streamed { revision, count, more } = last;
-                let header = Some(self.etcd.header(revision));
-                let count = super::to_wire(count);
-                self.send(Ok(piece(RangeResponse { header, kvs, more, count })));
-            }
-            // The client takes no more pieces.
-            Ok(None) => {}
-            Err(status) => {
-                self.send(Err(status));
-            }
-        }
-    }
-
-    /// Sends all pieces but the last, whose key-values are left in `kvs`. Returns `None` when the
-    /// client takes no more pieces.
-    fn read(
-        &mut self,
-        view: &View<RocksEngine>,
-        request: &RangeRequest,
-        kvs: &mut Vec<KeyValue>,
-    ) -> Result<Option<Streamed>, Status> {
-        let mut gatherer = Gatherer { sending: self, kvs, bytes: 0, taken: true };
-        let streamed = view.stream(request, &mut |pair: PairRef<'_>| gatherer.take(pair.into()));
-        let taken = gatherer.taken;
-        let streamed = self.etcd.ruled(streamed)?;
-        Ok(taken.then_some(streamed))
-    }
-
-    /// Reads the whole range into memory, for a sort order that needs all key-values at once.
-    fn sort(
-        &mut self,
-        view: &View<RocksEngine>,
-        request: &RangeRequest,
-    ) -> Result<(RangeResponse, Option<AnswerMemory>), Status> {
-        let Self { etcd, slot, runtime, .. } = self;
-        let (reads, limits) = (&etcd.shared.reads, &etcd.shared.limits);
-        let mut memory = None;
-        loop {
-            let scanning = slot.wait(runtime, reads.scan_slot());
-            let range = etcd.ruled(view.range(request, limits.max_response_bytes))?;
-            drop(scanning);
-            let bytes = range.encoded_len();
-            if let Ok(memory) = reads.memory_after(memory.take(), bytes) {
-                return Ok((range, memory));
-            }
-            drop(range);
-            memory = Some(slot.wait(runtime, reads.memory_later(bytes)));
-        }
-    }
-
-    /// Sends a range that is in memory, as [`RangeSender::read`] does.
-    fn cut(&mut self, range: RangeResponse, kvs: &mut Vec<KeyValue>) -> Option<Streamed> {
-        let revision = range.header.map_or(0, |header| header.revision);
-        let streamed = Streamed {
-            revision: u64::try_from(revision).unwrap_or_default(),
-            count: u64::try_from(range.count).unwrap_or_default(),
-            more: range.more,
-        };
-        let mut gatherer = Gatherer { sending: self, kvs, bytes: 0, taken: true };
-        let all_taken = range.kvs.into_iter().all(|kv| gatherer.take(kv));
-        all_taken.then_some(streamed)
-    }
-
-    /// Sends a piece, waiting for the client. Returns whether the stream continues.
-    fn send(&mut self, piece: Piece) -> bool {
-        let is_marked_corrupt = self.etcd.handle().is_marked_corrupt();
-        let is_permitted = match self.permit.take() {
-            Some((view, reading)) => self.etcd.confirm(&view, reading),
-            None => Ok(()),
-        };
-        let piece = match is_permitted {
-            _ if is_marked_corrupt => Err(Error::Corrupt.into()),
-            Ok(()) => piece,
-            Err(status) => Err(status),
-        };
-        let goes_on = piece.is_ok();
-        let sending = time::timeout(STALL_TIMEOUT, self.sender.send(piece));
-        matches!(self.slot.wait(&self.runtime, sending), Ok(Ok(()))) && goes_on
-    }
+        Ok(streamed.map(|streamed| streamed.and_then(|streamed| gatherer.finish(streamed))))
+    })?;
+    Ok(unary::answers(pieces))
 }
 
 /// Collects key-values into pieces.
 struct Gatherer<'a> {
-    sending: &'a mut RangeSender,
-    kvs: &'a mut Vec<KeyValue>,
+    sender: &'a mut PieceSender<RangeStreamResponse>,
+    kvs: Vec<KeyValue>,
     bytes: usize,
-    /// Whether the client still takes pieces.
-    taken: bool,
+    /// Memory of a sort, which is in use until the last piece is sent.
+    memory: Option<AnswerMemory>,
 }
 
 impl Gatherer<'_> {
-    fn take(&mut self, kv: KeyValue) -> bool {
+    fn read_in_key_order(
+        &mut self,
+        view: &View<RocksEngine>,
+        request: &RangeRequest,
+    ) -> LongResult<Streamed> {
+        let mut taken = Ok(());
+        let streamed = view.stream(request, &mut |pair| {
+            taken = self.take(pair.into());
+            taken.is_ok()
+        })?;
+        Ok(streamed.map(|streamed| taken.map(|()| streamed)))
+    }
+
+    /// Sorts in memory if the range fits there, and otherwise in files.
+    fn read_sorted(
+        &mut self,
+        view: &View<RocksEngine>,
+        request: &RangeRequest,
+        read: LongRead<'_>,
+    ) -> LongResult<Streamed> {
+        let etcd = self.sender.etcd.clone();
+        let max_bytes = etcd.shared.limits.max_response_bytes;
+        match self.sort_in_memory(view, request)? {
+            Ok(RangeResponse { header, kvs, more, count }) => {
+                let revision = header.map_or(0, |header| header.revision).cast_unsigned();
+                let streamed = Streamed { revision, count: count.cast_unsigned(), more };
+                Ok(Ok(kvs.into_iter().try_for_each(|kv| self.take(kv)).map(|()| streamed)))
+            }
+            Err(Refused::ResponseTooLarge) if max_bytes > etcd.max_buffered_bytes() => {
+                self.memory = Some(self.sender.reserve_for_sort());
+                view.stream_sorted(request, max_bytes, read, &mut |pair| self.take(pair.into()))
+            }
+            Err(refused) => Ok(Err(refused)),
+        }
+    }
+
+    fn sort_in_memory(
+        &mut self,
+        view: &View<RocksEngine>,
+        request: &RangeRequest,
+    ) -> Ruled<RangeResponse> {
+        let reads = self.sender.etcd.shared.reads.clone();
+        let mut reserved = None;
+        loop {
+            let scanning = self.sender.wait(reads.scan_slot());
+            let range = view.range(request, self.sender.etcd.max_buffered_bytes())?;
+            drop(scanning);
+            let bytes = range.as_ref().map_or(0, Message::encoded_len);
+            if let Ok(memory) = reads.memory_after(reserved.take(), bytes) {
+                self.memory = memory;
+                return Ok(range);
+            }
+            drop(range);
+            reserved = Some(self.sender.wait(reads.memory_later(bytes)));
+        }
+    }
+
+    fn take(&mut self, kv: KeyValue) -> io::Result<()> {
         // A full piece is sent before the next key-value is added. This way the last piece is empty
         // only if the whole range is.
         if self.bytes >= PIECE_BYTES {
-            let kvs = mem::take(self.kvs);
+            let kvs = mem::take(&mut self.kvs);
             self.bytes = 0;
-            let response = piece(RangeResponse { kvs, ..RangeResponse::default() });
-            self.taken = self.sending.send(Ok(response));
+            self.sender.send(piece(RangeResponse { kvs, ..RangeResponse::default() }))?;
         }
         self.bytes += kv.encoded_len();
         self.kvs.push(kv);
-        self.taken
+        Ok(())
+    }
+
+    /// Sends the last piece.
+    fn finish(self, Streamed { revision, count, more }: Streamed) -> io::Result<()> {
+        let header = Some(self.sender.etcd.header(revision));
+        let count = super::to_wire(count);
+        self.sender.send(piece(RangeResponse { header, kvs: self.kvs, more, count }))
     }
 }
 
 fn piece(range: RangeResponse) -> RangeStreamResponse {
     RangeStreamResponse { range_response: Some(range) }
-}
-
-#[cfg(test)]
-mod tests {
-    use futures_util::StreamExt as _;
-
-    use super::*;
-    use crate::proto::etcdserverpb::ResponseHeader;
-
-    #[tokio::test]
-    async fn an_incomplete_response_ends_with_an_error() {
-        let (sender, pieces) = mpsc::channel(4);
-        let whole = Pieces { pieces, ended: false };
-        let last = || RangeResponse {
-            header: Some(ResponseHeader::default()),
-            ..RangeResponse::default()
-        };
-        sender.send(Ok(piece(RangeResponse::default()))).await.expect("room");
-        sender.send(Ok(piece(last()))).await.expect("room");
-        drop(sender);
-        let pieces: Vec<_> = whole.collect().await;
-        assert!(pieces.len() == 2 && pieces.iter().all(Result::is_ok), "{pieces:?}");
-
-        let (sender, pieces) = mpsc::channel(4);
-        let broken = Pieces { pieces, ended: false };
-        sender.send(Ok(piece(RangeResponse::default()))).await.expect("room");
-        drop(sender);
-        let pieces: Vec<_> = broken.collect().await;
-        assert_eq!(pieces.len(), 2);
-        let status = pieces[1].as_ref().expect_err("an error at the end");
-        assert_eq!(status.code(), tonic::Code::Aborted);
-    }
 }

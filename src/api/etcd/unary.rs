@@ -32,10 +32,10 @@ use tonic_prost::ProstCodec;
 use crate::metrics::Trace;
 
 /// Size of the header of a gRPC message: the compression flag and the length.
-pub(super) const HEAD_BYTES: usize = 5;
+pub(in crate::api) const HEAD_BYTES: usize = 5;
 
 /// Content type of every response.
-pub(super) const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
+pub(in crate::api) const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
 
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 
@@ -133,7 +133,14 @@ pub(super) fn answers<M: Message + Default + 'static>(
     grpc(Body::new(encoded))
 }
 
-fn grpc(body: Body) -> Response {
+/// Returns the header of an uncompressed message of `bytes` bytes.
+pub(in crate::api) fn message_head(bytes: u32) -> [u8; HEAD_BYTES] {
+    let [a, b, c, d] = bytes.to_be_bytes();
+    [0, a, b, c, d]
+}
+
+/// Returns a response with this body of messages and trailers.
+pub(super) fn grpc(body: Body) -> Response {
     let mut response = Response::new(body);
     response.headers_mut().insert(CONTENT_TYPE, GRPC);
     response
@@ -157,8 +164,7 @@ impl<M: Message> Answer<M> {
         };
         let copied = if parts_bytes <= MAX_COPIED_BYTES { parts_bytes } else { 0 };
         let mut piece = BytesMut::with_capacity(HEAD_BYTES + message_bytes + copied);
-        piece.put_u8(0);
-        piece.put_u32(length);
+        piece.put_slice(&message_head(length));
         // Cannot fail: the buffer has enough capacity.
         let _ = message.encode(&mut piece);
         if copied > 0 {

@@ -9,7 +9,9 @@ use std::{
 use axum::{
     body::Body,
     extract::Request,
-    http::{HeaderMap, Version, request::Parts, uri::PathAndQuery},
+    http::{
+        HeaderMap, Method, Uri, Version, header::CONTENT_TYPE, request::Parts, uri::PathAndQuery,
+    },
     response::Response,
 };
 use bytes::Bytes;
@@ -17,10 +19,12 @@ use futures_util::{Stream, StreamExt as _, stream};
 use prost::Message;
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::time::timeout;
-use tonic::{Status, Streaming, client::Grpc, codegen::Service, metadata::MetadataMap};
+use tonic::{
+    Status, Streaming, client::Grpc, codec::Codec as _, codegen::Service, metadata::MetadataMap,
+};
 use tonic_prost::ProstCodec;
 
-use super::{Deadline, Gateway, Route, failure, json, objects::Objects, stream_of};
+use super::{Deadline, Gateway, Route, failure, json, large_json, objects::Objects, stream_of};
 use crate::{
     api::{self, etcd, reads::AnswerMemory},
     net::{body_guard::holding, identity::Origin},
@@ -115,15 +119,50 @@ async fn ask_once<Q: Question, A: Answer>(
     request: Request,
 ) -> Result<Response, Response> {
     let (head, question) = question::<Q>(&gateway, request).await?;
-    let path = PathAndQuery::from_static(route.method);
-    let codec = ProstCodec::<Q, A>::default();
-    let asked = client(&gateway).unary(wrap(head, question), path, codec).await;
-    let mut answer = asked.map_err(|status| failure::whole(&status))?;
+    let response = call_once(&gateway, route, wrap(head, question)).await;
+    json_of::<A>(response).await.map(json).map_err(|status| failure::whole(&status))
+}
+
+/// Makes a call without tonic's client, which would collect a response of any size in memory.
+async fn call_once<Q: Question>(
+    gateway: &Gateway,
+    route: &'static Route,
+    request: tonic::Request<Q>,
+) -> Response {
+    let (metadata, extensions, question) = request.into_parts();
+    // The size of the JSON body is limited, and its message is smaller.
+    let mut message = etcd::message_head(question.encoded_len() as u32).to_vec();
+    question.encode_raw(&mut message);
+    drop(question);
+    let mut request = Request::new(Body::from(message));
+    *request.method_mut() = Method::POST;
+    *request.uri_mut() = Uri::from_static(route.method);
+    *request.version_mut() = Version::HTTP_2;
+    *request.headers_mut() = metadata.into_headers();
+    request.headers_mut().insert(CONTENT_TYPE, etcd::GRPC);
+    *request.extensions_mut() = extensions;
+    gateway.calls.answer(etcd::Method::at(route.method), request).await
+}
+
+/// Converts the response to a call with one message to JSON.
+async fn json_of<A: Answer>(response: Response) -> Result<Body, Status> {
+    let (mut head, body) = response.into_parts();
+    if let Some(refusal) = Status::from_header_map(&head.headers) {
+        return Err(refusal);
+    }
+    if let Some(&kind) = head.extensions.get::<etcd::LargeAnswer>() {
+        return Ok(large_json::convert(kind, body));
+    }
+    let decoder = ProstCodec::<A, A>::default().decoder();
+    let mut answers = Streaming::new_response(decoder, body, head.status, None, Some(usize::MAX));
+    let answer = answers.message().await?;
+    let answer = answer.ok_or_else(|| Status::internal("Missing response message."))?;
+    answers.trailers().await?;
+    drop(answers);
     // The body of the gRPC call has ended, but the memory stays reserved until the JSON body has
     // been sent.
-    let memory = answer.extensions_mut().remove::<AnswerMemory>();
-    let body = write(answer.into_inner()).await.map_err(|status| failure::whole(&status))?;
-    Ok(json(holding(Body::from(body), memory)))
+    let memory = head.extensions.remove::<AnswerMemory>();
+    Ok(holding(Body::from(write(answer).await?), memory))
 }
 
 /// Answers a call with one request and a stream of responses.

@@ -138,6 +138,18 @@ impl<'a> PairRef<'a> {
         }
         put_bytes(out, tag::KV_VALUE, self.value);
     }
+
+    /// Returns the length of the pair as an element of `kvs` in a `RangeResponse`.
+    pub(in crate::machine) fn field_len(&self) -> usize {
+        let length = self.encoded_len();
+        TAG_BYTES + encoded_len_varint(length as u64) + length
+    }
+
+    /// Appends the pair as an element of `kvs` in a `RangeResponse`.
+    pub(in crate::machine) fn encode_field(&self, out: &mut Vec<u8>) {
+        put_length(out, tag::RANGE_KVS, self.encoded_len());
+        self.encode(out);
+    }
 }
 
 impl<'a> From<&'a KeyValue> for PairRef<'a> {
