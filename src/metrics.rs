@@ -71,6 +71,8 @@ pub struct MetricSet {
     pub auth_denied: Counter,
     /// Number of HTTP requests and gRPC calls in progress.
     pub http_requests_in_flight: Gauge,
+    /// HTTP/2 streams that this node has reset with an error, on any port.
+    pub http2_stream_resets: Counter,
     /// Number of open watches on this node.
     pub watches: Count,
     /// Size of the events that are queued for watches, in bytes.
@@ -188,6 +190,11 @@ impl Metrics {
             proposals_failed: Counter::default(),
             auth_denied: Counter::default(),
             http_requests_in_flight: Gauge::default(),
+            http2_stream_resets: register(
+                &mut registry,
+                "http2_stream_resets",
+                "HTTP/2 streams that this node has reset with an error",
+            ),
             watches: register(&mut registry, "watches", "Watches that are open"),
             watch_queued_bytes: register_bytes(
                 &mut registry,

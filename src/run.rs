@@ -153,9 +153,9 @@ impl Serving {
         let limits = api::Limits { authentication, ..limits };
         let listeners = Listeners::open(&config, acceptor, &logger).await?;
         let node = Node::start(config, clients, metrics.clone(), logger.clone()).await?;
-        let api = Api::new(node.handle(), limits, metrics, logger.clone());
+        let api = Api::new(node.handle(), limits, metrics.clone(), logger.clone());
         let cancel = CancellationToken::new();
-        let listeners = listeners.serve(clients, &api, &cancel)?;
+        let listeners = listeners.serve(clients, &api, &metrics, &cancel)?;
         Ok(Self { node, listeners, cancel, logger })
     }
 

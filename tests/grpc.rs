@@ -3,6 +3,8 @@
 
 mod process;
 
+#[path = "grpc/frames.rs"]
+mod frames;
 #[path = "grpc/large.rs"]
 mod large;
 #[path = "grpc/leader.rs"]

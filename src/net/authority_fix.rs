@@ -1,84 +1,92 @@
-//! Repairs HTTP/2 requests whose `:authority` header contains a URL.
+//! Removes the `:authority` of HTTP/2 requests if it is no valid host.
 //!
-//! The Go client of etcd 3.4, and so etcdctl 3.4, sends such requests when it asks a member about
-//! itself (as in `endpoint status`) and the member's URL was given with its scheme. The HTTP/2
-//! library rejects them before any service sees the request. No service uses the authority, so this
-//! reader replaces it in all requests of such a client. Other clients are recognized by the first
-//! headers of their connection, and their data is not inspected after that.
+//! etcd's gRPC server accepts any text there, and clients send what they were told to connect to: a
+//! URL, the path of a unix socket, `#initially=[…]` or `a:2379,b:2379`. h2 resets the stream of such
+//! a request before any service sees it, but accepts one without an authority. Rules that need a
+//! host treat that request like any other that names none.
+//!
+//! All frames are inspected in the buffer of the caller. Only a header block that is split or has to
+//! change is copied.
+
+mod hpack;
 
 use std::{
-    io,
+    io, mem,
     pin::Pin,
     task::{Context, Poll, ready},
 };
 
-use bytes::{Buf as _, BytesMut};
+use bytes::{Buf as _, Bytes};
 use tokio::io::{AsyncRead, ReadBuf};
-use tokio_util::io::poll_read_buf;
 
-/// Connection preface of an HTTP/2 client (RFC 9113, section 3.4).
-pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-
-/// Size of a frame header in bytes: three for the length, then type, flags and stream (RFC 9113,
-/// section 4.1).
-pub(super) const FRAME_HEAD_BYTES: usize = 9;
+use self::hpack::ClientTable;
+use super::frames::{CONTINUATION, FrameHead, HEAD_BYTES, HEADERS, PREFACE};
 
 /// Maximum size of a payload, unless the server has allowed more.
 const MAX_PAYLOAD_BYTES: usize = 16 << 10;
 
-/// Minimum free space in the buffer before each read.
-const READ_BYTES: usize = 1 << 10;
+/// Maximum size of the frames of one header block in bytes. h2 takes twelve full frames at most.
+const MAX_BLOCK_BYTES: usize = 12 * (HEAD_BYTES + MAX_PAYLOAD_BYTES);
 
-/// Type of a HEADERS frame, and the flags for fields before the headers: the length of the padding,
-/// and a priority of five bytes.
-pub(super) const HEADERS: u8 = 1;
+/// Flags of HEADERS. The last two announce fields before the block: the length of the padding, and
+/// a priority.
+const END_HEADERS: u8 = 0x4;
 const PADDED: u8 = 0x8;
 const PRIORITY: u8 = 0x20;
+const PRIORITY_BYTES: usize = 5;
 
-/// Index of `:authority` in HPACK's static table (RFC 7541, appendix A).
-const AUTHORITY_NAME: usize = 1;
-
-/// Start of a URL, as text and in HPACK's Huffman code (RFC 7541, appendix B). The code contains
-/// only the whole bytes; one more bit follows, a zero.
-const SCHEME: &[u8] = b"http://";
-const CODED_SCHEME: &[u8] = &[0x9d, 0x29, 0xae, 0xe3, 0x0c];
-
-/// The same for URLs of a port with TLS. Six more bits follow the whole bytes of the code.
-const TLS_SCHEME: &[u8] = b"https://";
-const CODED_TLS_SCHEME: &[u8] = &[0x9d, 0x29, 0xad, 0x17, 0x18];
-
-/// Replacement for a URL. It is shorter than any URL, so the server's header table has room for
-/// everything in the client's table. So the server never lacks an entry that the client refers to.
-const AUTHORITY: &[u8] = b"etcd";
-
-/// Reader of a client's data that replaces URLs in `:authority`.
+/// Reader of a client's data that removes invalid authorities.
 #[derive(Debug)]
 pub(crate) struct Received<R> {
     reader: R,
-    /// `None` once no more replacements are possible.
-    opening: Option<Preface>,
-}
-
-/// Data up to the end of the first headers. For a client that sent a URL there, all data.
-#[derive(Debug, Default)]
-struct Preface {
-    /// Bytes that were not passed on yet.
-    bytes: BytesMut,
-    /// Number of these bytes that are ready to be passed on.
-    seen: usize,
-    /// Number of further bytes to pass on without inspection.
-    rest: usize,
-    /// Whether the connection began with the HTTP/2 preface.
-    is_http2: bool,
-    /// Whether a URL was found. The client sends it again when its header table had no room for it.
-    gives_urls: bool,
-    /// Whether inspection has ended.
-    is_over: bool,
+    inspector: Inspector,
+    /// Beginning of a frame that cannot be inspected before its rest has arrived.
+    incomplete: Vec<u8>,
+    /// Bytes to pass on before any others.
+    ready: Bytes,
 }
 
 impl<R> Received<R> {
     pub(crate) fn new(reader: R) -> Self {
-        Self { reader, opening: Some(Preface::default()) }
+        let inspector = Inspector {
+            state: State::Preface(PREFACE),
+            table: ClientTable::default(),
+            output: Vec::new(),
+        };
+        Self { reader, inspector, incomplete: Vec::new(), ready: Bytes::new() }
+    }
+
+    /// Takes bytes that have just been read. Returns how many at their start can be passed on where
+    /// they are. The others go to `ready` and `incomplete`.
+    fn take(&mut self, fresh: &[u8]) -> usize {
+        let Self { inspector, incomplete, .. } = self;
+        let mut in_place = 0;
+        let mut rest = fresh;
+        if incomplete.is_empty() {
+            loop {
+                let step = inspector.step(rest);
+                rest = &rest[step.bytes()..];
+                let Step::Pass(bytes) = step else { break };
+                in_place += bytes;
+            }
+        }
+        incomplete.extend_from_slice(rest);
+        let mut rest = &incomplete[..];
+        loop {
+            let step = inspector.step(rest);
+            match step {
+                Step::Pass(bytes) => inspector.output.extend_from_slice(&rest[..bytes]),
+                Step::Consumed(_) => {}
+                Step::Incomplete => break,
+            }
+            rest = &rest[step.bytes()..];
+        }
+        if rest.len() < incomplete.len() {
+            // A new buffer, so that an idle connection keeps none.
+            *incomplete = rest.to_vec();
+        }
+        self.ready = mem::take(&mut inspector.output).into();
+        in_place
     }
 }
 
@@ -88,172 +96,220 @@ impl<R: AsyncRead + Unpin> AsyncRead for Received<R> {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let Self { reader, opening } = &mut *self;
-        while let Some(it) = opening {
-            if it.seen > 0 {
-                let bytes = it.seen.min(buffer.remaining());
-                buffer.put_slice(&it.bytes[..bytes]);
-                it.bytes.advance(bytes);
-                it.seen -= bytes;
+        while self.ready.is_empty() {
+            let before = buffer.filled().len();
+            ready!(Pin::new(&mut self.reader).poll_read(cx, buffer))?;
+            let fresh = &buffer.filled()[before..];
+            if fresh.is_empty() {
                 return Poll::Ready(Ok(()));
             }
-            if it.is_over {
-                *opening = None;
-                break;
-            }
-            it.bytes.reserve(READ_BYTES);
-            match ready!(poll_read_buf(Pin::new(&mut *reader), cx, &mut it.bytes))? {
-                0 => it.end(),
-                _ => it.look(),
+            let in_place = self.take(fresh);
+            buffer.set_filled(before + in_place);
+            if in_place > 0 {
+                return Poll::Ready(Ok(()));
             }
         }
-        Pin::new(reader).poll_read(cx, buffer)
+        let bytes = self.ready.len().min(buffer.remaining());
+        buffer.put_slice(&self.ready[..bytes]);
+        self.ready.advance(bytes);
+        if self.ready.is_empty() {
+            self.ready = Bytes::new();
+        }
+        Poll::Ready(Ok(()))
     }
 }
 
-impl Preface {
-    /// Ends the inspection, and passes on all data.
-    fn end(&mut self) {
-        (self.seen, self.is_over) = (self.bytes.len(), true);
-    }
+/// Follows the frames of a client.
+#[derive(Debug)]
+struct Inspector {
+    state: State,
+    table: ClientTable,
+    /// Bytes to pass on in place of consumed ones.
+    output: Vec<u8>,
+}
 
-    /// Inspects the data received so far.
-    fn look(&mut self) {
-        while !self.is_over {
-            let passed = self.rest.min(self.bytes.len() - self.seen);
-            self.seen += passed;
-            self.rest -= passed;
-            let next = &self.bytes[self.seen..];
-            if next.is_empty() {
-                return;
-            }
-            if !self.is_http2 {
-                if next.starts_with(PREFACE) {
-                    (self.is_http2, self.rest) = (true, PREFACE.len());
-                    continue;
-                }
-                if !PREFACE.starts_with(next) {
-                    self.end();
-                }
-                return;
-            }
-            let Some(&[a, b, c, kind, ..]) = next.first_chunk::<FRAME_HEAD_BYTES>() else { return };
-            let payload = u32::from_be_bytes([0, a, b, c]) as usize;
-            if kind != HEADERS {
-                self.rest = FRAME_HEAD_BYTES + payload;
-            } else if payload > MAX_PAYLOAD_BYTES {
-                self.end();
-            } else if let Some(frame) = next.get(..FRAME_HEAD_BYTES + payload) {
-                self.rest = frame.len();
-                if let Some(other) = without_url(frame) {
-                    let after = self.bytes.split_off(self.seen + self.rest);
-                    self.bytes.truncate(self.seen);
-                    self.bytes.extend_from_slice(&other);
-                    self.bytes.unsplit(after);
-                    (self.rest, self.gives_urls) = (other.len(), true);
-                } else if !self.gives_urls {
-                    self.end();
-                }
-            } else {
-                return;
-            }
+#[derive(Debug)]
+enum State {
+    /// This part of the preface has not arrived yet.
+    Preface(&'static [u8]),
+    /// So many bytes pass before the next frame.
+    Frames(usize),
+    /// A header block is being continued.
+    Block(Box<Block>),
+    /// The connection is not HTTP/2, or has broken a rule for which h2 ends it.
+    Over,
+}
+
+/// Decision about the first bytes of an input.
+#[derive(Debug, Clone, Copy)]
+enum Step {
+    /// So many pass unchanged.
+    Pass(usize),
+    /// So many are left out. Their replacement goes to the output, now or later.
+    Consumed(usize),
+    /// More bytes are needed.
+    Incomplete,
+}
+
+impl Step {
+    fn bytes(self) -> usize {
+        match self {
+            Self::Pass(bytes) | Self::Consumed(bytes) => bytes,
+            Self::Incomplete => 0,
         }
     }
 }
 
-/// Returns the HEADERS frame with another authority, or `None` if it contains no URL there.
-fn without_url(frame: &[u8]) -> Option<Vec<u8>> {
-    let flags = frame[4];
-    let before = usize::from(flags & PADDED != 0) + if flags & PRIORITY != 0 { 5 } else { 0 };
-    let mut at = FRAME_HEAD_BYTES + before;
-    loop {
-        // RFC 7541, section 6: an indexed header, a literal to add to the table, a new size of the
-        // table, and a literal not to add.
-        let (bits, has_value) = match *frame.get(at)? {
-            0x80.. => (7, false),
-            0x40.. => (6, true),
-            0x20.. => (5, false),
-            _ => (4, true),
+impl Inspector {
+    fn step(&mut self, input: &[u8]) -> Step {
+        if input.is_empty() {
+            return Step::Incomplete;
+        }
+        match &mut self.state {
+            State::Over => Step::Pass(input.len()),
+            State::Preface(missing) => {
+                let bytes = missing.len().min(input.len());
+                self.state = match missing.strip_prefix(&input[..bytes]) {
+                    Some([]) => State::Frames(0),
+                    Some(missing) => State::Preface(missing),
+                    None => State::Over,
+                };
+                Step::Pass(bytes)
+            }
+            State::Frames(passing @ 1..) => {
+                let bytes = input.len().min(*passing);
+                *passing -= bytes;
+                Step::Pass(bytes)
+            }
+            State::Frames(0) => self.frame(input).unwrap_or(Step::Incomplete),
+            State::Block(_) => self.continuation(input).unwrap_or(Step::Incomplete),
+        }
+    }
+
+    /// Inspects a frame outside of a header block. Returns `None` if too little of it has arrived.
+    fn frame(&mut self, input: &[u8]) -> Option<Step> {
+        let head = FrameHead::decode(input)?;
+        if head.kind != HEADERS {
+            self.state = State::Frames(head.payload_bytes);
+            return Some(Step::Pass(HEAD_BYTES));
+        }
+        if head.payload_bytes > MAX_PAYLOAD_BYTES {
+            return Some(self.give_up());
+        }
+        let frame = input.get(..HEAD_BYTES + head.payload_bytes)?;
+        let Some((priority, fields)) = split_headers(head, &frame[HEAD_BYTES..]) else {
+            return Some(self.give_up());
         };
-        let name = integer(frame, &mut at, bits)?;
-        if !has_value {
-            continue;
-        }
-        if name == 0 {
-            string(frame, &mut at)?;
-        }
-        let start = at;
-        let (is_coded, value) = string(frame, &mut at)?;
-        if name != AUTHORITY_NAME {
-            continue;
-        }
-        let is_url = match is_coded {
-            true => {
-                let next = |scheme| value.strip_prefix(scheme).and_then(<[u8]>::first);
-                next(CODED_SCHEME).is_some_and(|next| next & 0x80 == 0)
-                    || next(CODED_TLS_SCHEME).is_some_and(|next| next & 0xfc == 0x60)
-            }
-            false => value.starts_with(SCHEME) || value.starts_with(TLS_SCHEME),
+        let block = |fields| Block {
+            head,
+            priority: priority.to_vec(),
+            fields,
+            received_bytes: frame.len(),
         };
-        return is_url.then(|| {
-            let mut other = frame[..start].to_vec();
-            other.push(AUTHORITY.len() as u8);
-            other.extend_from_slice(AUTHORITY);
-            other.extend_from_slice(&frame[at..]);
-            let payload = (other.len() - FRAME_HEAD_BYTES) as u32;
-            other[..3].copy_from_slice(&payload.to_be_bytes()[1..]);
-            other
-        });
+        if head.flags & END_HEADERS == 0 {
+            self.state = State::Block(Box::new(block(fields.to_vec())));
+            return Some(Step::Consumed(frame.len()));
+        }
+        Some(match self.table.repair(fields) {
+            Ok(None) => Step::Pass(frame.len()),
+            Ok(Some(repaired)) => {
+                block(repaired).encode(END_HEADERS, &mut self.output);
+                Step::Consumed(frame.len())
+            }
+            Err(hpack::Malformed) => self.give_up(),
+        })
+    }
+
+    /// Inspects a frame inside a header block, as [`Inspector::frame`] does.
+    fn continuation(&mut self, input: &[u8]) -> Option<Step> {
+        let State::Block(block) = &mut self.state else { return None };
+        let head = FrameHead::decode(input)?;
+        let frame_bytes = HEAD_BYTES + head.payload_bytes;
+        let is_allowed = head.kind == CONTINUATION
+            && head.stream == block.head.stream
+            && head.payload_bytes <= MAX_PAYLOAD_BYTES
+            && block.received_bytes + frame_bytes <= MAX_BLOCK_BYTES;
+        if !is_allowed {
+            return Some(self.give_up());
+        }
+        block.fields.extend_from_slice(input.get(HEAD_BYTES..frame_bytes)?);
+        block.received_bytes += frame_bytes;
+        if head.flags & END_HEADERS != 0 {
+            let repaired = self.table.repair(&block.fields);
+            let next = if repaired.is_ok() { State::Frames(0) } else { State::Over };
+            if let Ok(Some(repaired)) = repaired {
+                block.fields = repaired;
+            }
+            block.encode(END_HEADERS, &mut self.output);
+            self.state = next;
+        }
+        Some(Step::Consumed(frame_bytes))
+    }
+
+    /// Passes on everything from here, so that h2 tells the client its mistake.
+    fn give_up(&mut self) -> Step {
+        if let State::Block(block) = mem::replace(&mut self.state, State::Over) {
+            block.encode(0, &mut self.output);
+        }
+        Step::Consumed(0)
     }
 }
 
-/// Reads an HPACK string. Returns whether it is in Huffman code, and its bytes (RFC 7541, section
-/// 5.2).
-fn string<'a>(bytes: &'a [u8], at: &mut usize) -> Option<(bool, &'a [u8])> {
-    let is_coded = bytes.get(*at)? & 0x80 != 0;
-    let length = integer(bytes, at, 7)?;
-    let text = bytes.get(*at..*at + length)?;
-    *at += length;
-    Some((is_coded, text))
+/// Splits the payload of HEADERS into the priority and the fields, without the padding. Returns
+/// `None` if it is too short.
+fn split_headers(head: FrameHead, payload: &[u8]) -> Option<(&[u8], &[u8])> {
+    let (&padding, payload) =
+        if head.flags & PADDED == 0 { (&0, payload) } else { payload.split_first()? };
+    let payload = &payload[..payload.len().checked_sub(padding.into())?];
+    payload.split_at_checked(if head.flags & PRIORITY == 0 { 0 } else { PRIORITY_BYTES })
 }
 
-/// Reads an HPACK integer with a prefix of `bits` bits (RFC 7541, section 5.1). Returns `None` if
-/// it is longer than any length in a frame.
-fn integer(bytes: &[u8], at: &mut usize, bits: u32) -> Option<usize> {
-    let mut next = || {
-        let byte = bytes.get(*at).copied().map(usize::from);
-        *at += 1;
-        byte
-    };
-    let most = (1 << bits) - 1;
-    let mut value = next()? & most;
-    if value < most {
-        return Some(value);
-    }
-    for shift in [0, 7, 14] {
-        let byte = next()?;
-        value += (byte & 0x7f) << shift;
-        if byte & 0x80 == 0 {
-            return Some(value);
+/// Header block, or its beginning.
+#[derive(Debug)]
+struct Block {
+    /// Header of its first frame.
+    head: FrameHead,
+    priority: Vec<u8>,
+    fields: Vec<u8>,
+    /// Size of the frames in which it has arrived.
+    received_bytes: usize,
+}
+
+impl Block {
+    /// Appends the block in as few frames as possible. The last one gets `last_flags`.
+    fn encode(&self, last_flags: u8, out: &mut Vec<u8>) {
+        let mut head = FrameHead { flags: self.head.flags & !(PADDED | END_HEADERS), ..self.head };
+        let mut before = &self.priority[..];
+        let mut fields = &self.fields[..];
+        loop {
+            let (part, rest) = fields.split_at(fields.len().min(MAX_PAYLOAD_BYTES - before.len()));
+            let flags = if rest.is_empty() { head.flags | last_flags } else { head.flags };
+            FrameHead { payload_bytes: before.len() + part.len(), flags, ..head }.encode(out);
+            out.extend_from_slice(before);
+            out.extend_from_slice(part);
+            if rest.is_empty() {
+                return;
+            }
+            head = FrameHead { kind: CONTINUATION, flags: 0, ..head };
+            before = &[];
+            fields = rest;
         }
     }
-    None
 }
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
     use futures_util::{FutureExt as _, stream};
     use proptest::{collection::vec, prelude::*};
     use tokio::io::AsyncReadExt as _;
     use tokio_util::io::StreamReader;
 
     use super::*;
+    use crate::net::frames::DATA;
 
-    /// Returns the data that arrives through the reader when it is sent in these pieces.
-    fn read(pieces: &[&[u8]]) -> Vec<u8> {
-        let pieces = pieces.iter().filter(|piece| !piece.is_empty());
-        let pieces = pieces.map(|piece| Ok::<_, io::Error>(Bytes::copy_from_slice(piece)));
+    /// Returns the data that comes through the reader when it arrives in pieces of this size.
+    fn read(sent: &[u8], piece_bytes: usize) -> Vec<u8> {
+        let pieces = sent.chunks(piece_bytes).map(io::Result::Ok);
         let mut received = Received::new(StreamReader::new(stream::iter(pieces)));
         let mut all = Vec::new();
         let end = received.read_to_end(&mut all).now_or_never();
@@ -262,84 +318,89 @@ mod tests {
     }
 
     fn frame(kind: u8, flags: u8, payload: &[u8]) -> Vec<u8> {
-        let length = u32::try_from(payload.len()).expect("a short payload").to_be_bytes();
-        [&length[1..], &[kind, flags], &1_u32.to_be_bytes(), payload].concat()
+        let mut frame = Vec::new();
+        FrameHead { payload_bytes: payload.len(), kind, flags, stream: 1 }.encode(&mut frame);
+        [&frame, payload].concat()
     }
 
-    /// Encodes a string of fewer than 127 bytes.
-    fn literal(is_coded: bool, text: &[u8]) -> Vec<u8> {
-        let length = u8::try_from(text.len()).expect("a short string");
-        [&[length | if is_coded { 0x80 } else { 0 }], text].concat()
-    }
-
-    /// Returns the data of a connection whose first headers contain this authority.
-    fn connection(flags: u8, before: &[u8], authority: &[u8]) -> Vec<u8> {
-        // POST, http, a path, and a header with a literal name.
-        let path = [&[0x45], &*literal(false, b"/some/path")].concat();
-        let own = [&[0x00], &*literal(false, b"name"), &*literal(false, b"value")].concat();
-        let headers = [before, &[0x3f, 0x09, 0x83, 0x86], &path, &own, &[0x41], authority, &[0x84]];
-        let opening = [PREFACE, &frame(4, 0, &[0; 12]), &frame(HEADERS, flags, &headers.concat())];
-        // Later headers refer to the table entry, and then repeat the value.
-        let again = [&[0x41], authority].concat();
-        let later = [frame(0, 1, b"data"), frame(HEADERS, 5, &[0xbe]), frame(HEADERS, 5, &again)];
-        [opening.concat(), later.concat()].concat()
+    /// Returns a block with POST, an authority that enters the dynamic table, and a path.
+    fn fields(authority: &[u8]) -> Vec<u8> {
+        [&[0x83, 0x41, authority.len() as u8], authority, &[0x84]].concat()
     }
 
     #[test]
-    fn a_url_becomes_an_authority_wherever_it_is_cut() {
-        // "http://1" in Huffman code: 41 bits, five for the digit, and two ones.
-        let coded = [0x9d, 0x29, 0xae, 0xe3, 0x0c, 0b0000_0111];
-        // "https://1": 46 bits, five for the digit, and five ones.
-        let coded_tls = [0x9d, 0x29, 0xad, 0x17, 0x18, 0b0110_0000, 0b0111_1111];
-        for (flags, before) in [(4, &[][..]), (4 | PADDED, &[0]), (4 | PRIORITY, &[0; 5])] {
-            let expected = connection(flags, before, &literal(false, AUTHORITY));
-            for url in [
-                literal(false, b"http://127.0.0.1:2379"),
-                literal(true, &coded),
-                literal(false, b"https://127.0.0.1:2379"),
-                literal(true, &coded_tls),
-            ] {
-                let sent = connection(flags, before, &url);
-                for at in 0..sent.len() {
-                    assert!(read(&[&sent[..at], &sent[at..]]) == expected, "cut at {at}");
-                }
-            }
-        }
-    }
-
-    #[test]
-    fn a_valid_authority_is_unchanged() {
-        // "http" in Huffman code, and a colon that is not followed by slashes.
-        let coded = [0x9d, 0x29, 0xae, 0xe3, 0x0c, 0xff];
-        for authority in [literal(false, b"127.0.0.1:2379"), literal(true, &coded)] {
-            let sent = connection(4, &[], &authority);
-            assert_eq!(read(&[&sent]), sent);
+    fn a_block_that_breaks_a_rule_is_left_to_h2() {
+        let begun = frame(HEADERS, 0, &fields(b"#"));
+        let full = frame(CONTINUATION, 0, &[0x84; MAX_PAYLOAD_BYTES]);
+        let endless = [frame(HEADERS, 0, &[0x84; MAX_PAYLOAD_BYTES]), full.repeat(20)].concat();
+        for frames in [
+            [begun, frame(DATA, 0, b"data")].concat(),
+            frame(HEADERS, END_HEADERS | PADDED, &[9, 0x84]),
+            frame(HEADERS, END_HEADERS, &[0x41, 9, b'#']),
+            frame(HEADERS, END_HEADERS, &[0x84; MAX_PAYLOAD_BYTES + 1]),
+            endless,
+        ] {
+            let sent = [PREFACE, &frames].concat();
+            assert!(read(&sent, 1000) == sent, "{:?}", &frames[..HEAD_BYTES]);
         }
     }
 
     proptest! {
+        #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
+
         #[test]
-        fn other_traffic_passes_through_unchanged(
-            is_http2: bool,
-            frames in vec((0..4_u8, any::<u8>(), vec(any::<u8>(), 0..40)), 0..4),
-            end in vec(any::<u8>(), 0..40),
-            cuts in vec(any::<prop::sample::Index>(), 0..6),
+        fn an_invalid_authority_is_removed_however_it_is_framed(
+            padding in prop::option::of(0..9_u8),
+            has_priority: bool,
+            frame_bytes in 1..20_usize,
+            piece_bytes in 1..200_usize,
         ) {
-            let mut sent = if is_http2 { PREFACE.to_vec() } else { Vec::new() };
-            for (kind, flags, payload) in frames {
-                sent.extend(frame(kind, flags, &payload));
+            let (flags, priority) = if has_priority { (PRIORITY, &[7; 5][..]) } else { (0, &[][..]) };
+            // The data look like a frame with an invalid authority.
+            let data = frame(DATA, 0, &frame(HEADERS, END_HEADERS, &fields(b"#")));
+            let valid = frame(HEADERS, END_HEADERS, &fields(b"a:1"));
+            let mut sent = [PREFACE, &valid, &data].concat();
+            let invalid = fields(b"a:1,b:2");
+            let parts: Vec<_> = invalid.chunks(frame_bytes).collect();
+            for (number, part) in parts.iter().enumerate() {
+                let end = if number + 1 == parts.len() { END_HEADERS } else { 0 };
+                sent.extend(match (number, padding) {
+                    (0, None) => frame(HEADERS, flags | end, &[priority, part].concat()),
+                    (0, Some(bytes)) => {
+                        let payload = [&[bytes], priority, part, &vec![0; bytes.into()]].concat();
+                        frame(HEADERS, flags | end | PADDED, &payload)
+                    }
+                    _ => frame(CONTINUATION, end, part),
+                });
             }
-            sent.extend(end);
-            let mut cuts: Vec<usize> = cuts.iter().map(|cut| cut.index(sent.len() + 1)).collect();
-            cuts.sort_unstable();
-            let mut pieces = Vec::new();
-            let mut from = 0;
-            for cut in cuts {
-                pieces.push(&sent[from..cut]);
-                from = cut;
-            }
-            pieces.push(&sent[from..]);
-            prop_assert_eq!(read(&pieces), sent.clone());
+            // References to the invalid authority, and to the valid one before it.
+            sent.extend([frame(HEADERS, END_HEADERS, &[0xbe, 0xbf]), data.clone()].concat());
+
+            let repaired = frame(HEADERS, flags | END_HEADERS, &[priority, &[0x83, 0x84]].concat());
+            let renumbered = frame(HEADERS, END_HEADERS, &[0xbe]);
+            let expected = [PREFACE, &valid, &data, &repaired, &renumbered, &data].concat();
+            prop_assert_eq!(read(&sent, piece_bytes), expected);
+        }
+
+        #[test]
+        fn other_protocols_pass_unchanged(
+            like_preface in 0..PREFACE.len(),
+            rest in vec(any::<u8>(), 0..60),
+            piece_bytes in 1..50_usize,
+        ) {
+            let headers = frame(HEADERS, END_HEADERS, &fields(b"#"));
+            let sent = [&PREFACE[..like_preface], b"?", &headers, &rest].concat();
+            prop_assert_eq!(read(&sent, piece_bytes), sent);
+        }
+
+        #[test]
+        fn the_result_for_any_frames_does_not_depend_on_how_they_arrive(
+            frames in vec((prop_oneof![Just(DATA), Just(HEADERS), Just(CONTINUATION)], any::<u8>(), vec(any::<u8>(), 0..12)), 0..6),
+            piece_bytes in 1..50_usize,
+        ) {
+            let frames = frames.iter().flat_map(|(kind, flags, payload)| frame(*kind, *flags, payload));
+            let sent: Vec<u8> = PREFACE.iter().copied().chain(frames).collect();
+            prop_assert_eq!(read(&sent, piece_bytes), read(&sent, sent.len()));
         }
     }
 }

@@ -36,6 +36,7 @@ use crate::{config::Side, error::Fatal};
 pub use super::{
     bind::{Sockets, Unbound, bind, bind_peers, bind_when_named, try_bind},
     connection::{Held, RequestCount, Service},
+    stream_resets::Reports,
 };
 
 /// Maximum number of client connections, if the limit on open files allows it.
@@ -203,7 +204,7 @@ pub fn serve_with(
     capacity: impl Into<Capacity>,
     timeouts: Timeouts,
     shutdown: CancellationToken,
-    logger: Logger,
+    reports: impl Into<Reports>,
 ) -> Result<JoinHandle<()>, Fatal> {
     let listener = AsyncSockets::new(listener.into()).map_err(|error| {
         Fatal::new(
@@ -221,7 +222,7 @@ pub fn serve_with(
         shutdown,
         kill: CancellationToken::new(),
         connections: TaskTracker::new(),
-        logger,
+        reports: reports.into(),
     };
     Ok(tokio::spawn(server.run(listener)))
 }
@@ -257,7 +258,7 @@ struct Server<S> {
     /// Closes connections that did not finish in time.
     kill: CancellationToken,
     connections: TaskTracker,
-    logger: Logger,
+    reports: Reports,
 }
 
 impl<S: Service> Server<S> {
@@ -282,7 +283,7 @@ impl<S: Service> Server<S> {
                 Err(error) if belongs_to_the_peer(&error) => {}
                 Err(error) => {
                     if complaints.pass() {
-                        warn!(self.logger, "cannot accept connections"; "error" => %error);
+                        warn!(self.reports.logger, "cannot accept connections"; "error" => %error);
                     }
                     time::sleep(ACCEPT_PAUSE).await;
                 }
@@ -295,20 +296,22 @@ impl<S: Service> Server<S> {
         let builder = builder(&self.timeouts, self.capacity.streams, requests.arrivals());
         let (service, min_ping) = (self.service.clone(), self.capacity.min_ping);
         let (shutdown, kill) = (self.shutdown.clone(), self.kill.clone());
-        let (header, logger) = (self.timeouts.header, self.logger.clone());
+        let header = self.timeouts.header;
+        let reports = self.reports.clone();
         let (time_limit, arrivals) = (self.timeouts.answer, requests.arrivals());
         let connection = Connection::new(slot, time_limit, shutdown.clone(), arrivals);
         let (busy, acceptor) = (Arc::clone(&connection), self.acceptor.clone());
         giving_way(move || busy.is_shared(), async move {
             let from = client.from;
-            let accepted = accept(&acceptor, client, &connection, &shutdown, &logger).await;
+            let accepted = accept(&acceptor, client, &connection, &shutdown, &reports.logger).await;
             let Some(Accepted { socket, identity, plain }) = accepted else { return };
             let successor = Successor::default();
             let (kept, next) = (Arc::clone(&connection), successor.clone());
             let service = Answers::new(kept, service, next, Origin(from), identity);
             let (socket, outgoing) = gathering(Noted::new(socket, Arc::clone(&connection)));
             let incoming = Received::new(QuotaLimited::new(socket.clone(), requests.read_quota()));
-            let socket = TokioIo::new(PingLimited::new(join(incoming, socket), min_ping));
+            let on_reset = reports.on_reset(from);
+            let socket = TokioIo::new(PingLimited::new(join(incoming, socket), min_ping, on_reset));
             let mut served = pin!(builder.serve_connection_with_upgrades(socket, service));
             let mut events = events(&connection, header, &shutdown, &kill);
             events.extend(plain.into_iter().flat_map(until_only_tls));
@@ -323,7 +326,7 @@ impl<S: Service> Server<S> {
                     })) => {
                         let result = result.map_err(Into::into).and_then(|ended| ended);
                         if let Err(error) = result {
-                            debug!(logger, "connection ended"; "error" => %error);
+                            debug!(reports.logger, "connection ended"; "error" => %error);
                         }
                         if connection.opening().is_tls() {
                             acceptor.report_tls(from);

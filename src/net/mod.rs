@@ -16,7 +16,9 @@
 //! | `write_buffer` | coalesces small writes |
 //! | `drain_body` | reads request bodies to their end after an early answer |
 //! | `body_guard` | keeps a value until an answer's body has been sent |
-//! | `authority_fix` | repairs the `:authority` header of etcd 3.4 clients |
+//! | `frames` | the framing of HTTP/2 |
+//! | `authority_fix` | removes an `:authority` that is no valid host |
+//! | `stream_resets` | counts and logs the HTTP/2 streams that this side resets |
 //! | `explain_refusals` | adds a reason to the errors that hyper sends by itself |
 //! | `upgrade` | continues a connection with another protocol after HTTP |
 //! | `throttle` | rate limit for log messages |
@@ -30,6 +32,7 @@ pub mod connection;
 pub mod dialer;
 pub mod drain_body;
 pub mod explain_refusals;
+mod frames;
 pub mod head_timeout;
 pub mod identity;
 pub mod listener;
@@ -38,6 +41,7 @@ pub mod read_quota;
 pub mod requests;
 pub mod slots;
 pub mod stream;
+mod stream_resets;
 pub mod throttle;
 pub mod tls;
 pub mod upgrade;

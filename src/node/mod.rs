@@ -371,9 +371,11 @@ impl Parts {
         let router = server::router(service, self.client.clone(), options);
         let places = listener::ConnectionLimits::allowed().peers;
         let timeouts = listener::Timeouts::default();
-        let (cancel, logger) = (self.cancel.clone(), self.logger.clone());
+        let cancel = self.cancel.clone();
+        let resets = self.metrics.http2_stream_resets.clone();
+        let reports = listener::Reports::new(self.logger.clone(), resets);
         let acceptor = self.acceptor.clone();
-        listener::serve_with(acceptor, sockets, router, places, timeouts, cancel, logger)?;
+        listener::serve_with(acceptor, sockets, router, places, timeouts, cancel, reports)?;
         match self.config.addresses.listener(url) {
             (host, port) if self.config.addresses.peer_host.is_some() => {
                 slog::info!(

@@ -10,9 +10,10 @@ use crate::{
     api::{Access, Api, Restricted},
     config::{ClientRules, Config, Purpose, Security, Side, http_url, url_like},
     error::Fatal,
+    metrics::Metrics,
     net::{
         bind::bind_all,
-        listener::{self, Capacity, ConnectionLimits, Sockets, Timeouts, serve_with},
+        listener::{self, Capacity, ConnectionLimits, Reports, Sockets, Timeouts, serve_with},
         tls::Acceptor,
     },
 };
@@ -60,6 +61,7 @@ impl Listeners {
         self,
         clients: &Handle,
         api: &Api,
+        metrics: &Metrics,
         cancel: &CancellationToken,
     ) -> Result<Vec<JoinHandle<()>>, Fatal> {
         let _on_theirs = clients.enter();
@@ -68,22 +70,23 @@ impl Listeners {
         let serve = |group: Group| {
             group.announce(&self.logger);
             let Group { purpose, sockets, acceptor, access, .. } = group;
-            let (timeouts, cancel, logger) =
-                (Timeouts::default(), cancel.clone(), self.logger.clone());
+            let timeouts = Timeouts::default();
+            let cancel = cancel.clone();
+            let reports = Reports::new(self.logger.clone(), metrics.http2_stream_resets.clone());
             if purpose == Purpose::Monitoring {
                 let (api, most) = (api.monitoring(access), MONITORING_CONNECTIONS);
-                return serve_with(acceptor, sockets, api, most, timeouts, cancel, logger);
+                return serve_with(acceptor, sockets, api, most, timeouts, cancel, reports);
             }
             let api = api.with_access(access);
             let Some(rules) = &self.rules else {
-                return serve_with(acceptor, sockets, api, connections, timeouts, cancel, logger);
+                return serve_with(acceptor, sockets, api, connections, timeouts, cancel, reports);
             };
-            let api = Restricted::new(api, purpose, rules.clone(), logger.clone());
+            let api = Restricted::new(api, purpose, rules.clone(), self.logger.clone());
             let capacity =
                 Capacity { connections, streams: rules.max_streams, min_ping: rules.min_ping };
             let (ping, pong) = rules.keep_alive.unwrap_or((NEVER, NEVER));
             let timeouts = Timeouts { ping, pong, ..timeouts };
-            serve_with(acceptor, sockets, api, capacity, timeouts, cancel, logger)
+            serve_with(acceptor, sockets, api, capacity, timeouts, cancel, reports)
         };
         self.groups.into_iter().map(serve).collect()
     }

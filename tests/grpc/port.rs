@@ -1,16 +1,12 @@
 //! gRPC and plain HTTP on one port.
 
-use std::{collections::BTreeSet, str::FromStr, time::Instant};
+use std::{str::FromStr, time::Instant};
 
 use hyper::Method;
 use metastore::proto::etcdserverpb::{
     PutRequest, PutResponse, WatchCreateRequest, WatchRequest, watch_request::RequestUnion,
 };
-use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::TcpStream,
-    sync::mpsc,
-};
+use tokio::sync::mpsc;
 use tonic::{Code, Request, Streaming, client::Grpc, codegen::http::uri::PathAndQuery};
 use tonic_prost::ProstCodec;
 
@@ -65,50 +61,6 @@ async fn grpc_and_http_read_the_same_keys() {
 
 async fn answer_revision(server: &Server) -> i64 {
     i64::try_from(server.node.http().status("revision").await).expect("a small revision")
-}
-
-/// Encodes an HTTP/2 frame (RFC 9113, section 4.1).
-fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
-    let length = u32::try_from(payload.len()).expect("a short payload").to_be_bytes();
-    [&length[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
-}
-
-/// etcdctl 3.4 sends this in `endpoint status` when an endpoint has a scheme.
-#[tokio::test]
-async fn authority_may_be_a_url() {
-    const HEADERS: u8 = 1;
-    const RESET: u8 = 3;
-    const SETTINGS: u8 = 4;
-    const GO_AWAY: u8 = 7;
-    // END_STREAM and END_HEADERS.
-    const WHOLE: u8 = 5;
-    // HPACK: method GET, scheme http and the readiness path. Then the authority, which enters the
-    // dynamic table, and the reference to that entry.
-    const PATH: &[u8] = b"\x82\x86\x04\x09/-/readyz";
-    const AUTHORITY: &[u8] = b"\x41\x15http://127.0.0.1:2379";
-    const SAME: &[u8] = b"\xbe";
-
-    let server = Server::start(&[]).await;
-    let port = server.node.client_port();
-    let mut socket = TcpStream::connect(("127.0.0.1", port)).await.expect("a connection");
-    let first = frame(HEADERS, WHOLE, 1, &[PATH, AUTHORITY].concat());
-    let second = frame(HEADERS, WHOLE, 3, &[PATH, SAME].concat());
-    let opening = [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", &*frame(SETTINGS, 0, 0, &[])].concat();
-    socket.write_all(&[opening, first, second].concat()).await.expect("it is taken");
-    let mut answered = BTreeSet::new();
-    while answered.len() < 2 {
-        let mut head = [0; 9];
-        socket.read_exact(&mut head).await.expect("a frame");
-        let [a, b, c, kind, _, stream @ ..] = head;
-        let mut payload = vec![0; u32::from_be_bytes([0, a, b, c]) as usize];
-        socket.read_exact(&mut payload).await.expect("a payload");
-        assert!(kind != RESET && kind != GO_AWAY, "refused: {payload:?}");
-        if kind == HEADERS {
-            // The status 200 from the static table of HPACK.
-            assert_eq!(payload[0], 0x88);
-            answered.insert(u32::from_be_bytes(stream));
-        }
-    }
 }
 
 #[tokio::test]

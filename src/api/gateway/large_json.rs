@@ -8,11 +8,12 @@ use bytes::{Buf as _, Bytes, BytesMut};
 use futures_util::stream;
 use http_body_util::BodyExt as _;
 use prost::encoding::{WireType, decode_key, decode_varint};
+use tokio::task::spawn_blocking;
 use tonic::{Code, Status};
 
 use super::call::Answer;
 use crate::{
-    api::etcd::{HEAD_BYTES, LargeAnswer},
+    api::etcd::{HEAD_BYTES, LargeAnswer, status::Error},
     machine::response_field::{KVS, RESPONSE_RANGE, RESPONSE_TXN, RESPONSES},
     proto::{
         etcdserverpb::{RangeResponse, TxnResponse},
@@ -27,7 +28,12 @@ pub(super) fn convert(kind: LargeAnswer, body: Body) -> Body {
         let Some((mut body, mut converter)) = state else { return Ok(None) };
         let frame = body.frame().await.ok_or_else(malformed)?;
         match frame.map_err(|error| Status::from_error(error.into()))?.into_data() {
-            Ok(piece) => Ok(Some((converter.convert(&piece)?, Some((body, converter))))),
+            Ok(piece) => {
+                // A piece takes long enough to delay the other requests of this thread.
+                let converting = spawn_blocking(move || (converter.convert(&piece), converter));
+                let (json, converter) = converting.await.map_err(|_| Error::Stopped)?;
+                Ok(Some((json?, Some((body, converter)))))
+            }
             Err(end) => match end.trailers_ref().and_then(Status::from_header_map) {
                 Some(status) if status.code() != Code::Ok => Err(status),
                 _ if converter.is_complete() => Ok(Some((Bytes::from_static(b"\n"), None))),
