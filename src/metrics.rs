@@ -4,6 +4,7 @@
 //! already contains are passed as samples at each scrape.
 
 mod calls;
+mod certificates;
 mod etcd;
 mod keys;
 mod peers;
@@ -36,6 +37,7 @@ use process::{open_files, resident_bytes};
 use sheet::Sheet;
 
 pub use calls::{CallCounters, MessageCount, MethodCounters};
+pub use certificates::{CertificateExpiries, CertificateExpiry};
 pub use etcd::EtcdSample;
 pub use keys::{KeyCount, Tally};
 pub use peers::{PeerTraffic, Traffic};
@@ -95,6 +97,8 @@ pub struct MetricSet {
     pub calls: CallCounters,
     /// Number of keys.
     pub keys: KeyCount,
+    /// Ends of the certificates and authorities in use.
+    pub certificates: CertificateExpiries,
     /// Counts of other events.
     pub activity: Activity,
     /// Unix time of the start.
@@ -213,6 +217,7 @@ impl Metrics {
             snapshot_seconds: Histogram::new(latency_buckets(100e-6)),
             calls: CallCounters::default(),
             keys: KeyCount::default(),
+            certificates: CertificateExpiries::default(),
             activity: Activity::default(),
             started_at: unix_seconds(),
             http_seconds: Family::new_with_constructor(|| Histogram::new(latency_buckets(100e-6))),
@@ -341,6 +346,7 @@ impl MetricSet {
         self.process.set(sample.node.uptime);
         let mut sheet = Sheet::default();
         sample.write(self, &mut sheet);
+        self.certificates.write(&mut sheet);
         if let Some(etcd) = etcd {
             etcd.write(self, sample, &mut sheet);
         }

@@ -43,6 +43,10 @@ mutants! {
     TokenSurvivesPassword,
     /// A peer without a certificate is admitted, although the members have an authority.
     AdmitAnonymousPeer,
+    /// Every trusted certificate can issue others, whether or not it is a valid authority.
+    TrustEveryIssuer,
+    /// Open connections are not checked again when the revocation list or the authorities change.
+    KeepRevokedConnections,
     // Consensus and the raft log.
     /// Entries are applied before they are committed.
     AcknowledgeBeforeCommit,

@@ -140,6 +140,7 @@ impl Serving {
         // Before anything is stored or listened on: a file that cannot be used ends the start.
         let acceptor = Acceptor::for_clients(&config, &logger)?;
         let metrics = Metrics::new();
+        acceptor.start_monitor(&metrics)?;
         let limits = api::Limits {
             max_response_bytes: config.max_response_bytes,
             quota_backend_bytes: config.quota_backend_bytes,

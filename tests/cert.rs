@@ -2,9 +2,14 @@
 
 mod process;
 
-use std::{fs, os::unix::fs::PermissionsExt as _, path::Path, sync::Arc};
+use std::{
+    fs,
+    os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown},
+    path::Path,
+    sync::Arc,
+};
 
-use process::{refusal, report};
+use process::{refusal, report, skipped};
 use rustls::{
     RootCertStore,
     client::{WebPkiServerVerifier, danger::ServerCertVerifier},
@@ -173,6 +178,29 @@ fn renewed_certificates_keep_names_and_usage_and_get_new_keys() {
     assert_eq!(certs.common_name("client-root.crt"), "root");
     certs.assert_fits("member-a");
     certs.assert_fits("client-root");
+}
+
+#[test]
+fn renewed_files_keep_their_owner_and_mode() {
+    let certs = Certs::with_ca();
+    certs.make(&["member", "a"]);
+    let modes = [("ca.crt", 0o644), ("member-a.crt", 0o444), ("member-a.key", 0o640)];
+    let files = modes.map(|(name, mode)| {
+        let file = Path::new(&certs.dir()).join(name);
+        fs::set_permissions(&file, fs::Permissions::from_mode(mode)).expect("change the mode");
+        if chown(&file, Some(4711), Some(4712)).is_err() {
+            skipped("another owner", "only root can give files away");
+        }
+        file
+    });
+    let properties = || {
+        let found = files.each_ref().map(|file| fs::metadata(file).expect("a file"));
+        found.map(|file| (file.uid(), file.gid(), file.mode()))
+    };
+    let before = properties();
+    certs.make(&["ca", "--renew"]);
+    certs.make(&["member", "a", "--renew"]);
+    assert_eq!(properties(), before);
 }
 
 #[test]

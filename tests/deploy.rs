@@ -11,7 +11,7 @@ use std::{
 use clap::{Command, CommandFactory as _};
 use metastore::{
     cli::Cli,
-    metrics::{DatabaseSample, Metrics, Sample},
+    metrics::{CertificateExpiry, DatabaseSample, Metrics, Sample},
 };
 use saphyr_parser::Parser;
 
@@ -64,6 +64,7 @@ fn series() -> BTreeSet<String> {
     // Series with labels exist once they have a value.
     metrics.observe_http("PUT", "/{key}", 204, Duration::ZERO);
     metrics.observe_grpc("/etcdserverpb.KV/Put", "OK", Duration::ZERO);
+    metrics.certificates.replace("client", vec![CertificateExpiry::default()]);
     let database = DatabaseSample { name: "state", ..DatabaseSample::default() };
     let sample = Sample {
         databases: vec![database],

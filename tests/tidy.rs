@@ -73,7 +73,8 @@ fn submodule_directory(path: &Path) -> PathBuf {
 
 /// Source directory of the program. `ALL` adds those of the crates that test and measure it.
 const PROGRAM: &str = "src";
-const ALL: [&str; 6] = [PROGRAM, "bench/src", "ctl/src", "fuzz/src", "harness/src", "proof/src"];
+const ALL: [&str; 7] =
+    [PROGRAM, "bench/src", "ctl/src", "fuzz/src", "harness/src", "proof/src", "x509/src"];
 
 /// Returns all source files below a directory, except those of test modules.
 fn sources(directory: &str) -> Vec<Source> {

@@ -10,10 +10,16 @@ mod clients;
 mod curl;
 #[path = "tls/files.rs"]
 mod files;
+#[path = "tls/lapses.rs"]
+mod lapses;
 #[path = "tls/peers.rs"]
 mod peers;
+#[path = "tls/rules.rs"]
+mod rules;
 #[path = "tls/start.rs"]
 mod start;
+#[path = "tls/warnings.rs"]
+mod warnings;
 
 mod process;
 

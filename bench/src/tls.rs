@@ -8,18 +8,19 @@ use std::{
     sync::Arc,
 };
 
+use metastore_x509::{Authorities, Certificate, Refusal, certified_key};
 use rustls::{
     AlertDescription, CertificateError, ClientConfig, ConfigBuilder, Error, InconsistentKeys,
-    RootCertStore,
-    client::{Resumption, WantsClientCert, WebPkiServerVerifier, danger::ServerCertVerifier},
-    crypto::{CryptoProvider, aws_lc_rs},
+    client::{Resumption, WantsClientCert},
+    crypto::aws_lc_rs,
     pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject},
+    sign::SingleCertAndKey,
 };
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
 use crate::failure::Failure;
-use verify::{AcceptsAll, AcceptsListed};
+use verify::Verifier;
 
 /// Files and switches from which the TLS settings are made.
 #[derive(Debug, Clone, Default)]
@@ -68,12 +69,12 @@ impl Tls {
         let builder = builder.with_safe_default_protocol_versions().map_err(|cause| {
             Failure::new(format!("TLS cannot be used: {cause}"), "report this as a bug")
         })?;
-        let verifier: Arc<dyn ServerCertVerifier> = if files.skips_verification {
-            Arc::new(AcceptsAll(provider))
-        } else {
-            verifier(files.cacert.as_deref(), provider)?
+        let verifies = !files.skips_verification;
+        let verifier = Verifier {
+            authorities: verifies.then(|| authorities(files.cacert.as_deref())).transpose()?,
+            schemes: provider.signature_verification_algorithms.supported_schemes(),
         };
-        let builder = builder.dangerous().with_custom_certificate_verifier(verifier);
+        let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
         let mut config = with_certificate(builder, files)?;
         // Every connection costs a full handshake, as with etcd's own clients.
         config.resumption = Resumption::disabled();
@@ -146,22 +147,18 @@ impl Tls {
         wrong: &CertificateError,
         member: &impl fmt::Display,
     ) -> (String, String) {
+        if let Some(Refusal { reason, remedy }) = Refusal::inside(wrong) {
+            let what = format!("the certificate of {member} is refused: {reason}");
+            return (what, (*remedy).to_owned());
+        }
         let (reason, remedy) = match wrong {
-            // The signature is wrong if another CA has the same name.
-            CertificateError::UnknownIssuer | CertificateError::BadSignature => (
+            CertificateError::UnknownIssuer => (
                 format!("is not signed by a CA {}", self.roots),
                 "name the file of its CA with --cacert",
             ),
-            CertificateError::NotValidForNameContext { presented, .. } => {
-                let names: Vec<_> = presented.iter().map(|name| bare_name(name)).collect();
-                (
-                    format!("is not valid for this name, only for {}", names.join(", ")),
-                    "use a name that it is valid for, or make one that is valid for this name",
-                )
-            }
-            CertificateError::NotValidForName => (
-                "is not valid for this name".to_owned(),
-                "make one that names the host as a subject alternative name",
+            CertificateError::NotValidForNameContext { presented, .. } => (
+                format!("is not valid for this name, only for {}", presented.join(", ")),
+                "use a name that it is valid for, or make one that is valid for this name",
             ),
             CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
                 ("has expired".to_owned(), "renew it, unless the clock of this machine is wrong")
@@ -229,39 +226,22 @@ pub fn tls_error(error: &io::Error) -> Option<&Error> {
     error.get_ref()?.downcast_ref()
 }
 
-/// Returns the name in a text such as `DnsName("a")`, which is how rustls shows the names of a
-/// certificate.
-fn bare_name(shown: &str) -> &str {
-    let inner = shown.split_once('(').map_or(shown, |(_, inner)| inner);
-    inner.trim_end_matches(')').trim_matches('"')
-}
-
-/// Returns a verifier that trusts the CAs in a file, or those of the system.
-fn verifier(
-    cacert: Option<&Path>,
-    provider: Arc<CryptoProvider>,
-) -> Result<Arc<dyn ServerCertVerifier>, Failure> {
-    let mut roots = RootCertStore::empty();
-    let mut listed = Vec::new();
-    if let Some(file) = cacert {
-        listed = certificates("--cacert", file, &read("--cacert", file)?)?;
-        for certificate in &listed {
-            roots.add(certificate.clone()).map_err(|cause| {
-                let what = format!("--cacert {} cannot be used: {cause}", file.display());
-                Failure::new(what, "name the certificate of a CA, in PEM")
-            })?;
+/// Returns the CAs in a file, or those of the system.
+fn authorities(cacert: Option<&Path>) -> Result<Authorities, Failure> {
+    let Some(file) = cacert else {
+        let of_system = Authorities::of_system();
+        if of_system.0.is_empty() {
+            let remedy = "name the file of the cluster's CA with --cacert";
+            return Err(Failure::new("this system trusts no CA at all", remedy));
         }
-    } else {
-        // Systems may have certificates that cannot be parsed, which are ignored.
-        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-    }
-    let by_ca = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider).build();
-    // The only possible error is that there are no roots.
-    let by_ca = by_ca.map_err(|_| {
-        let remedy = "name the file of the cluster's CA with --cacert";
-        Failure::new("this system trusts no CA at all", remedy)
-    })?;
-    Ok(Arc::new(AcceptsListed { by_ca, listed }))
+        return Ok(of_system);
+    };
+    let listed = certificates("--cacert", file, &read("--cacert", file)?)?;
+    let parsed: Result<_, _> = listed.iter().map(|der| Certificate::parse(der)).collect();
+    parsed.map(Authorities).map_err(|refusal| {
+        let what = format!("--cacert {} cannot be used: {}", file.display(), refusal.reason);
+        Failure::new(what, "name the certificate of a CA, in PEM")
+    })
 }
 
 fn with_certificate(
@@ -292,8 +272,14 @@ fn with_certificate(
             "name the file of its key with --key",
         ),
     })?;
-    // Compares the public keys (rustls, crypto/signer.rs: `CertifiedKey::from_der`).
-    builder.with_client_auth_cert(chain, key).map_err(|cause| match cause {
+    if let Some(leaf) = chain.first() {
+        Certificate::parse(leaf).and_then(|leaf| leaf.check_key()).map_err(|refusal| {
+            let what = format!("--cert {} cannot be used: {}", file.display(), refusal.reason);
+            Failure::new(what, refusal.remedy)
+        })?;
+    }
+    let key = builder.crypto_provider().key_provider.load_private_key(key);
+    let pair = key.and_then(|key| certified_key(chain, key)).map_err(|cause| match cause {
         Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => Failure::new(
             format!("--key {} does not fit --cert {}", key_file.display(), file.display()),
             "name the two files that were made together",
@@ -302,7 +288,8 @@ fn with_certificate(
             format!("--cert {} cannot be used: {cause}", file.display()),
             "name a certificate and its key, in PEM",
         ),
-    })
+    })?;
+    Ok(builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(pair))))
 }
 
 fn read(option: &str, file: &Path) -> Result<Vec<u8>, Failure> {

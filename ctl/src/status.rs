@@ -1,5 +1,7 @@
 //! `status` and `health`.
 
+use std::time::{SystemTime, UNIX_EPOCH};
+
 use futures_util::{StreamExt as _, future::join_all, stream::FuturesUnordered};
 use http_body_util::BodyExt as _;
 use indicatif::HumanBytes;
@@ -13,12 +15,17 @@ use crate::{
     error::{Error, Result},
     maintenance::{alarm_name, alarms},
     members::{self, id_text},
-    output::Output,
+    output::{Output, note},
     scan::Span,
 };
 
 const COLUMNS: [&str; 9] =
     ["id", "name", "role", "behind", "size", "version", "uptime", "alarms", "url"];
+
+const DAY_SECONDS: i64 = 24 * 60 * 60;
+
+/// Time before the end of a certificate from which `status` warns, as the member's log does.
+const EXPIRY_WARNING_SECONDS: i64 = 30 * DAY_SECONDS;
 
 /// Maximum time for a single member to report its state.
 const PROBE: Duration = Duration::from_secs(3);
@@ -64,8 +71,12 @@ pub async fn status(client: &mut Client, out: &mut Output) -> Result<()> {
         let size = row["db_size_bytes"].as_u64().map(|bytes| HumanBytes(bytes).to_string());
         row["size"] = size.map(|size| size.replace(' ', "")).into();
         row["uptime"] = row["uptime_s"].as_u64().map(uptime).into();
+        row["expires"] = certificates(row).filter_map(seconds_left).min().map(time_left).into();
     }
-    let printed = out.table(&COLUMNS, &rows).and_then(|()| out.flush());
+    let has_tls = rows.iter().any(|row| certificates(row).next().is_some());
+    let columns: Vec<_> = COLUMNS.into_iter().chain(has_tls.then_some("expires")).collect();
+    let printed = out.table(&columns, &rows).and_then(|()| out.flush());
+    rows.iter().for_each(warn_of_expiry);
     if has_alarm {
         let remedy = "remove its cause, then run `metastore alarm disarm`";
         return Err(Error::failed("an alarm is raised", remedy));
@@ -92,6 +103,7 @@ async fn reported(client: &mut Client, members: &[Member]) -> Option<Vec<Value>>
             "behind": member["lag"], "db_size_bytes": member["db_size_bytes"],
             "version": member["version"], "uptime_s": member["uptime_s"],
             "revision": member["revision"], "alarms": member["alarms"],
+            "certificates": member["certificates"],
         }))
     };
     cluster["members"].as_array()?.iter().map(row).collect()
@@ -126,6 +138,7 @@ async fn collected(client: &mut Client, members: &[Member]) -> Result<Vec<Value>
         json!({
             "id": id_text(member.id), "name": member.name, "url": member.client_ur_ls.first(),
             "role": role, "alarms": alarms.collect::<Vec<_>>(), "uptime_s": null,
+            "certificates": null,
             "behind": state.map(|state| committed.saturating_sub(state.raft_applied_index)),
             "db_size_bytes": state.map(|state| state.db_size),
             "version": state.map(|state| &state.version),
@@ -133,6 +146,43 @@ async fn collected(client: &mut Client, members: &[Member]) -> Result<Vec<Value>
         })
     });
     Ok(rows.collect())
+}
+
+/// Returns the certificates and authorities that a member uses.
+fn certificates(row: &Value) -> impl Iterator<Item = &Value> {
+    row["certificates"].as_array().into_iter().flatten()
+}
+
+fn seconds_left(certificate: &Value) -> Option<i64> {
+    let now = i64::try_from(SystemTime::now().duration_since(UNIX_EPOCH).ok()?.as_secs()).ok()?;
+    certificate["not_after"].as_i64()?.checked_sub(now)
+}
+
+fn time_left(seconds: i64) -> String {
+    match seconds {
+        ..0 => "expired".to_owned(),
+        0..DAY_SECONDS => uptime(seconds.unsigned_abs()),
+        _ => format!("{}d", seconds / DAY_SECONDS),
+    }
+}
+
+/// Names each certificate of a member that has expired or will soon.
+fn warn_of_expiry(row: &Value) {
+    for certificate in certificates(row) {
+        let event = match seconds_left(certificate) {
+            Some(..0) => "has expired".to_owned(),
+            Some(left @ 0..=EXPIRY_WARNING_SECONDS) => format!("expires in {}", time_left(left)),
+            _ => continue,
+        };
+        let text = |field: &str| certificate[field].as_str().unwrap_or_default();
+        note(&format!(
+            "member {}: the {} {:?} of the {} port {event}; replace it in its file",
+            row["id"].as_str().unwrap_or_default(),
+            text("kind").replace('_', " "),
+            text("common_name"),
+            text("port"),
+        ));
+    }
 }
 
 fn uptime(seconds: u64) -> String {

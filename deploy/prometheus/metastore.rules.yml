@@ -267,3 +267,23 @@ groups:
           description: >-
             The members differ, or too few reported. Compare the members by /-/hash.
           runbook: docs/operations.md#undecided-checks
+
+      - alert: MetastoreCertificateExpiresSoon
+        expr: metastore_certificate_expiry_timestamp_seconds - time() < 30 * 24 * 3600 >= 3 * 24 * 3600
+        labels: {severity: warning}
+        annotations:
+          summary: A {{ $labels.kind }} of the {{ $labels.port }} port of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}
+          description: >-
+            It is number {{ $labels.position }} in its file, and `metastore status` names it. Replace
+            it there; the member needs no restart.
+          runbook: docs/security.md#replace-and-revoke-certificates
+
+      - alert: MetastoreCertificateExpires
+        expr: metastore_certificate_expiry_timestamp_seconds - time() < 3 * 24 * 3600
+        labels: {severity: critical}
+        annotations:
+          summary: A {{ $labels.kind }} of the {{ $labels.port }} port of {{ $labels.instance }} expires within three days, or has expired
+          description: >-
+            Connections that depend on it end then. It is number {{ $labels.position }} in its file.
+            Replace it there, or remove it if it is an authority that nobody needs.
+          runbook: docs/security.md#replace-and-revoke-certificates

@@ -335,3 +335,29 @@ tests:
       - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
         eval_time: 30h
         exp_samples: []
+
+  - name: MetastoreCertificateExpiresSoon gives way to MetastoreCertificateExpires, until a renewal
+    interval: 1m
+    input_series:
+      # The times are 30 days, 3 days and 0 days after the tenth minute.
+      - series: metastore_certificate_expiry_timestamp_seconds{job="metastore",instance="1",port="peer",kind="authority",position="1"}
+        values: 2592600x30
+      - series: metastore_certificate_expiry_timestamp_seconds{job="metastore",instance="2",port="peer",kind="certificate",position="1"}
+        values: 259800x20 63072000x9
+      - series: metastore_certificate_expiry_timestamp_seconds{job="metastore",instance="3",port="client",kind="certificate",position="1"}
+        values: 600x30
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="MetastoreCertificateExpiresSoon",instance="2"}', value: 1}
+          - {labels: '{alertname="MetastoreCertificateExpires",instance="3"}', value: 1}
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{alertname="MetastoreCertificateExpiresSoon",instance="1"}', value: 1}
+          - {labels: '{alertname="MetastoreCertificateExpires",instance="2"}', value: 1}
+          - {labels: '{alertname="MetastoreCertificateExpires",instance="3"}', value: 1}
+      - expr: count by (alertname) (ALERTS{alertstate="firing",instance="2"})
+        eval_time: 25m
+        exp_samples: []

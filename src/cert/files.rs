@@ -3,7 +3,7 @@
 use std::{
     fmt, fs,
     io::{self, Write as _},
-    os::unix::fs::{DirBuilderExt as _, PermissionsExt as _},
+    os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _, fchown},
     path::{Path, PathBuf},
 };
 
@@ -11,7 +11,7 @@ use tempfile::{Builder, NamedTempFile};
 
 use crate::{config::check_path, error::Fatal};
 
-/// Permissions of all files. They are created with these, so that nobody else can read a key at any
+/// Permissions of new files. They are created with these, so that nobody else can read a key at any
 /// time.
 const MODE: u32 = 0o600;
 
@@ -64,15 +64,36 @@ impl PemPair {
 
     /// Replaces the certificate, and the key if there is a new one. Both new files are complete
     /// before the first is replaced, so that a running member sees a mixed pair for an instant at
-    /// most.
+    /// most. Each keeps its owner, group and mode, so that the member can still read it.
     pub fn replace(&self, certificate: &str, key: Option<&str>) -> Result<(), Fatal> {
-        let key = key.map(|key| self.draft(key)).transpose()?;
-        let certificate = self.draft(certificate)?;
+        let key = key.map(|key| self.successor(&self.key, key)).transpose()?;
+        let certificate = self.successor(&self.certificate, certificate)?;
         let new = key.map(|key| (&self.key, key)).into_iter();
         for (file, draft) in new.chain([(&self.certificate, certificate)]) {
             draft.persist(file).map_err(|e| unwritable(file, &e.error))?;
         }
         Ok(())
+    }
+
+    /// Writes a draft with the owner, group and mode of `file`. A lost key gets those of its
+    /// certificate, except for the mode.
+    fn successor(&self, file: &Path, content: &str) -> Result<NamedTempFile, Fatal> {
+        let draft = self.draft(content)?;
+        let old = fs::metadata(file);
+        let mode = old.as_ref().map_or(MODE, |old| old.mode() & 0o777);
+        let old = old.or_else(|_| fs::metadata(&self.certificate));
+        // The owner comes first: with the old mode, the draft's own group could read the key.
+        let kept = old
+            .and_then(|old| fchown(draft.as_file(), Some(old.uid()), Some(old.gid())))
+            .and_then(|()| draft.as_file().set_permissions(fs::Permissions::from_mode(mode)))
+            .and_then(|()| draft.as_file().sync_all());
+        kept.map_err(|cause| {
+            Fatal::new(
+                format!("cannot keep the owner and mode of {}: {cause}", file.display()),
+                "run this command as the owner of that file, or as root",
+            )
+        })?;
+        Ok(draft)
     }
 
     fn dir(&self) -> &Path {

@@ -84,7 +84,7 @@ pub fn make_ca(place: &Output, name: Option<&str>) -> Result<Report, Fatal> {
         files.replace(&certificate, None)?;
         return Ok(format!(
             "renewed {}, valid until {until}; its key is the same, so all certificates stay valid\n\
-             copy it to the members and clients, and restart the members one by one",
+             copy it to the members and clients; a running member uses the new file at once",
             files.certificate.display(),
         ));
     }

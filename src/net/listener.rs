@@ -304,7 +304,7 @@ impl<S: Service> Server<S> {
         giving_way(move || busy.is_shared(), async move {
             let from = client.from;
             let accepted = accept(&acceptor, client, &connection, &shutdown, &reports.logger).await;
-            let Some(Accepted { socket, identity, plain }) = accepted else { return };
+            let Some(Accepted { socket, identity, plain, lapse }) = accepted else { return };
             let successor = Successor::default();
             let (kept, next) = (Arc::clone(&connection), successor.clone());
             let service = Answers::new(kept, service, next, Origin(from), identity);
@@ -315,6 +315,7 @@ impl<S: Service> Server<S> {
             let mut served = pin!(builder.serve_connection_with_upgrades(socket, service));
             let mut events = events(&connection, header, &shutdown, &kill);
             events.extend(plain.into_iter().flat_map(until_only_tls));
+            events.extend(lapse.map(|lapse| lapse.occurred().map(|_| Event::Over).boxed()));
             let (mut ended, mut after_http) = (None, None::<BoxFuture<'_, ()>>);
             loop {
                 tokio::select! {
@@ -427,7 +428,7 @@ enum Event {
     PushedOut,
     /// The client does not receive the answers to these requests.
     Untaken(BTreeSet<u64>),
-    /// A timeout has passed, or the listener has stopped.
+    /// A timeout has passed, the client's certificate has lapsed, or the listener has stopped.
     Over,
 }
 

@@ -78,7 +78,7 @@ use crate::{
     metrics::Metrics,
     net::{
         listener::{self, Sockets},
-        tls::{self, Acceptor},
+        tls::Acceptor,
     },
     proto::Members,
     raftlog::{Recovered, Watermark},
@@ -168,7 +168,8 @@ impl Node {
     ) -> Result<Self, Fatal> {
         // Before anything is stored: a file that cannot be used ends the start.
         let acceptor = Acceptor::for_peers(&config, &logger)?;
-        let tls = tls::client_config(&config, &logger)?;
+        let connector = acceptor.connector(&config)?;
+        acceptor.start_monitor(&metrics)?;
         let data_dir = DataDir::open(config.node_dir())?.with_quota(config.quota_backend_bytes);
         let raft = data_dir.open_raft()?;
         let recovered = Recovered::read(&raft)?;
@@ -196,7 +197,7 @@ impl Node {
                 fatal: fatal_sender,
                 scratch_dir: data_dir.snap(),
                 etcd_member: config.etcd_member.clone(),
-                client: PeerClient::with_tls(connect_timeout, tls.clone())?,
+                client: PeerClient::with_connector(connect_timeout, connector.clone())?,
                 forwarder: Mutex::default(),
             }),
         };
@@ -211,7 +212,7 @@ impl Node {
         let parts = Arc::new(Parts {
             handle: handle.clone(),
             clients: clients.clone(),
-            client: PeerClient::with_tls(connect_timeout, tls)?,
+            client: PeerClient::with_connector(connect_timeout, connector)?,
             data_dir,
             tokens: Tokens::new(config.users.token_ttl),
             raft,

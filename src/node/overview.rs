@@ -12,7 +12,7 @@ use super::handle::{Handle, Phase, Running, not_running};
 use crate::{
     error::Rejected,
     machine,
-    metrics::Metrics,
+    metrics::{CertificateExpiry, Metrics},
     proto::{Member, etcdserverpb::AlarmType},
     transport::CallError,
 };
@@ -81,6 +81,8 @@ pub(super) struct MemberReport {
     requests: u64,
     fsyncs: u64,
     fsync_seconds: f64,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    certificates: Vec<CertificateExpiry>,
 }
 
 impl MemberOverview {
@@ -187,6 +189,7 @@ impl Handle {
             requests: requests as u64,
             fsyncs: total(&text, "metastore_raft_fsync_seconds_count") as u64,
             fsync_seconds: total(&text, "metastore_raft_fsync_seconds_sum"),
+            certificates: metrics.certificates.all(),
         }
     }
 }

@@ -3,6 +3,7 @@
 
 mod compaction;
 mod measuring;
+mod open_peer_port;
 mod quota;
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
@@ -55,7 +56,13 @@ impl Parts {
                     parts.compact_by_itself(),
                     parts.forget(&running),
                     parts.probe_peers(&running),
-                    parts.watch_quota(&running)
+                    parts.watch_quota(&running),
+                    open_peer_port::warn_of_open_peer_port(
+                        &parts.config,
+                        &parts.acceptor,
+                        &parts.handle,
+                        &parts.logger
+                    )
                 )
             };
             parts.cancel.run_until_cancelled(kept_up).await;

@@ -17,7 +17,10 @@ use super::{
 };
 use crate::{
     error::Fatal,
-    net::{dialer::Dialer, tls},
+    net::{
+        dialer::Dialer,
+        tls::{self, Connector, Lapse},
+    },
     proto::{
         FoundingHello, FoundingRecord, Identity, JoinRequest, JoinResponse, Members, Progress,
     },
@@ -118,9 +121,16 @@ impl PeerClient {
     /// # Errors
     /// Fails if the HTTP client cannot be set up.
     pub fn with_tls(connect_timeout: Duration, tls: rustls::ClientConfig) -> Result<Self, Fatal> {
+        Self::with_connector(connect_timeout, tls.into())
+    }
+
+    /// Returns a client whose connections end when the certificate of their peer lapses.
+    pub(crate) fn with_connector(
+        connect_timeout: Duration,
+        connector: Connector,
+    ) -> Result<Self, Fatal> {
         let builder = move || {
             Client::builder()
-                .tls_backend_preconfigured(tls.clone())
                 .no_proxy()
                 .redirect(redirect::Policy::none())
                 .retry(retry::never())
@@ -130,7 +140,7 @@ impl PeerClient {
                 .default_headers(headers::said_always())
                 .pool_idle_timeout(POOL_IDLE_TIMEOUT)
         };
-        let http = Dialer::new(builder).map_err(|error| {
+        let http = Dialer::new(builder, connector).map_err(|error| {
             Fatal::new(
                 format!("cannot set up the HTTP client: {}", causes(&error)),
                 "check the limit on open files",
@@ -248,6 +258,22 @@ impl PeerClient {
         to: u64,
     ) -> RequestBuilder {
         headers::identify(self.http.post(format!("{url}{path}")), identity, to)
+    }
+
+    /// Like [`stream`](Self::stream), for a request without a time limit. The caller drops it when
+    /// the peer's certificate lapses.
+    pub(super) fn lasting_stream(
+        &self,
+        url: &str,
+        path: &str,
+        identity: &Identity,
+        to: u64,
+    ) -> Result<(RequestBuilder, Lapse), CallError> {
+        let (request, lapse) = self
+            .http
+            .post_lasting(format!("{url}{path}"))
+            .map_err(|error| CallError::NotConnected(causes(&error)))?;
+        Ok((headers::identify(request, identity, to), lapse))
     }
 }
 

@@ -21,7 +21,12 @@ use super::{
     inbox::Inbox,
     outbox::{Losses, OutboxReceiver, StreamKind},
 };
-use crate::{metrics::PeerTraffic, net::throttle::LOG_INTERVAL, proto::Members, replica::Event};
+use crate::{
+    metrics::PeerTraffic,
+    net::{throttle::LOG_INTERVAL, tls::Lapse},
+    proto::Members,
+    replica::Event,
+};
 
 /// Delay before the second attempt to connect. It doubles up to [`MAX_PAUSE`] until an attempt
 /// succeeds.
@@ -94,6 +99,8 @@ pub(super) struct Lane {
     said: Option<(String, Instant)>,
     /// Lineage with which the stream was opened.
     presented: Option<Arc<str>>,
+    /// Signal that the certificate with which the peer accepted the stream is no longer valid.
+    lapse: Lapse,
 }
 
 /// Reason why a connection ended.
@@ -118,7 +125,18 @@ impl Lane {
     ) -> Self {
         let members = context.directory.subscribe();
         let traffic = context.directory.traffic(peer);
-        Self { peer, kind, waiting, losses, context, members, traffic, said: None, presented: None }
+        Self {
+            peer,
+            kind,
+            waiting,
+            losses,
+            context,
+            members,
+            traffic,
+            said: None,
+            presented: None,
+            lapse: Lapse::default(),
+        }
     }
 
     /// Runs until the peer is removed, which drops the sender of the queue.
@@ -188,7 +206,9 @@ impl Lane {
         });
         let context = &self.context;
         let identity = context.directory.identity();
-        let mut request = context.client.stream(url, self.kind.path(), identity, self.peer);
+        let (mut request, lapse) =
+            context.client.lasting_stream(url, self.kind.path(), identity, self.peer)?;
+        self.lapse = lapse;
         self.presented = context.directory.lineage();
         if let Some(lineage) = self.presented.as_deref() {
             request = request.header(headers::LINEAGE, lineage);
@@ -249,6 +269,7 @@ impl Lane {
         let mut silence = pin!(time::sleep(timing.silence()));
         let context = Arc::clone(&self.context);
         let mut moved = pin!(context.until_moved(self.peer, url));
+        let mut lapsed = pin!(self.lapse.clone().occurred());
         let mut wrote = false;
         let ended = loop {
             tokio::select! {
@@ -283,6 +304,7 @@ impl Lane {
                     }
                     wrote = false;
                 }
+                why = lapsed.as_mut() => return Ended::Broke(why),
                 url = moved.as_mut() => break Ended::Moved(url),
             }
         };

@@ -173,7 +173,9 @@ impl Check {
             Mutant::CheckOneBranch | Mutant::WatchUnchecked | Mutant::TokenSurvivesPassword => {
                 Self::Users
             }
-            Mutant::AdmitAnonymousPeer => Self::PeerCertificate,
+            Mutant::AdmitAnonymousPeer
+            | Mutant::TrustEveryIssuer
+            | Mutant::KeepRevokedConnections => Self::PeerCertificate,
             Mutant::AcceptWrongIncarnation => Self::Directory,
             _ => Self::Simulator,
         }

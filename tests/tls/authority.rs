@@ -51,12 +51,18 @@ impl Files {
 impl Authority {
     /// Makes an authority, and the file with its certificate.
     pub fn new(dir: &Path, name: &str) -> Self {
+        Self::with(dir, name, |_| {})
+    }
+
+    /// Like [`new`](Self::new). `change` may change the certificate before it is signed.
+    pub fn with(dir: &Path, name: &str, change: impl FnOnce(&mut CertificateParams)) -> Self {
         fs::create_dir_all(dir).expect("make a directory");
         let key = KeyPair::generate().expect("a key");
         let mut params = CertificateParams::new(Vec::new()).expect("no names");
         params.distinguished_name = named(name);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+        change(&mut params);
         let files = Files { dir: dir.to_owned(), name: name.to_owned() };
         files.write(&params.self_signed(&key).expect("a certificate").pem(), &key);
         Self { issuer: Issuer::new(params, key), files }

@@ -24,16 +24,19 @@ async fn replaced_certificates_are_used_without_a_restart() {
     let fresh = || Endpoint::secure(1, port, other.client(None));
     assert!(fresh().request(Method::GET, "/a", "").await.is_err(), "the old one is in use");
 
-    // Half of the pair: handshakes fail, and the log names the file.
+    // Half of the pair: the old pair stays in use, and the log names the file.
     fs::copy(files.cert(), server.files.cert()).expect("replace a file");
-    assert!(fresh().request(Method::GET, "/a", "").await.is_err());
+    let before = || Endpoint::secure(1, port, server.authority.client(None));
+    before().expect(404, Method::GET, "/a", "").await;
     let key = server.files.key();
     server
         .node
         .wait_log_line("the file that does not fit", |line| {
-            line.contains("rejected connection") && line.contains(&key)
+            line.contains("the last good files stay in use") && line.contains(&key)
         })
         .await;
+    fs::remove_file(&key).expect("remove a file");
+    before().expect(404, Method::GET, "/a", "").await;
     fs::copy(files.key(), server.files.key()).expect("replace a file");
     assert_eq!(fresh().request(Method::GET, "/a", "").await.expect("an answer").status, 404);
 

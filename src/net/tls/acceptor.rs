@@ -2,38 +2,29 @@
 
 use std::{io, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
-use rustls::{
-    ServerConfig,
-    pki_types::{CertificateDer, UnixTime},
-};
+use metastore_x509::{Certificate, Chain, Usage};
 use slog::{Logger, debug, info, warn};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     sync::watch,
-    time::{sleep, timeout},
+    time::timeout,
 };
 use tokio_rustls::LazyConfigAcceptor;
 
 use super::{
-    address,
-    reasons::explain,
-    revoked::Revoked,
-    settings::{self, KeyPair},
-    socket::Socket,
-    subject::{Subject, Usage},
+    address, connector::Connector, credentials::Credentials, lapse::Lapse, monitor,
+    reasons::explain, self_made, settings::ServerSettings, socket::Socket,
 };
 use crate::{
     config::{Config, Security, Side, TlsPort},
     error::Fatal,
+    metrics::Metrics,
     net::{bind::Connected, identity::TlsIdentity, stream::Stream, throttle::Burst},
 };
 
 /// Time for a handshake, from the connection on. As in etcd since a flaw that let silent
 /// connections pile up (GHSA-6vch-q96h-7gc3).
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Pause before files that do not fit each other are read again: somebody may be replacing them.
-const REPLACING_PAUSE: Duration = Duration::from_millis(50);
 
 /// First byte of every TLS connection: the type of a record with a handshake message (RFC 8446,
 /// section 5.1).
@@ -53,6 +44,7 @@ pub struct Acceptor(Arc<AcceptorState>);
 
 struct AcceptorState {
     side: Side,
+    credentials: Arc<Credentials>,
     /// `None` if the listener has no certificate.
     tls: Option<Tls>,
     /// Whether connections without TLS are accepted beside it.
@@ -62,9 +54,7 @@ struct AcceptorState {
 }
 
 struct Tls {
-    settings: Arc<ServerConfig>,
-    pair: KeyPair,
-    revoked: Option<Revoked>,
+    settings: ServerSettings,
     /// Whether the common name of a certificate is a user.
     names_users: bool,
     checks_addresses: bool,
@@ -79,6 +69,14 @@ pub(crate) struct Accepted {
     pub(crate) identity: Option<TlsIdentity>,
     /// Whether plain connections are still accepted, for one beside TLS.
     pub(crate) plain: Option<watch::Receiver<bool>>,
+    /// Signal that the client's certificate is no longer valid; `None` if it has shown none.
+    pub(crate) lapse: Option<Lapse>,
+}
+
+impl Accepted {
+    fn without_tls(stream: Stream, plain: Option<watch::Receiver<bool>>) -> Self {
+        Self { socket: Socket::Plain(stream), identity: None, plain, lapse: None }
+    }
 }
 
 /// Reason why a connection was refused.
@@ -86,7 +84,8 @@ pub(crate) struct Accepted {
 struct Rejection {
     error: String,
     server_name: String,
-    subject: Subject,
+    /// Certificate of the client, if the handshake has accepted it.
+    certificate: Option<Box<Certificate>>,
     /// Whether the client has just closed the connection, as port probes do.
     is_probe: bool,
     /// Socket of a client that may still have to read the reason.
@@ -115,7 +114,7 @@ impl From<io::Error> for Rejection {
 impl Acceptor {
     /// Returns the acceptor of a listener without TLS.
     pub fn plain(side: Side, logger: Logger) -> Self {
-        Self::with(side, None, true, logger)
+        Self::with(Credentials::none(side), None, true, logger)
     }
 
     /// Returns the acceptor of the client port.
@@ -136,16 +135,13 @@ impl Acceptor {
     }
 
     fn new(config: &Config, port: &TlsPort, logger: &Logger) -> Result<Self, Fatal> {
-        let revoked = port.crl_file.as_deref().map(Revoked::new);
-        if let Some(revoked) = &revoked {
-            let option = port.side.option("crl-file");
-            revoked.check(&[]).map_err(|why| Fatal::new(why, format!("correct {option}")))?;
-        }
-        let settings = settings::server_config(config, port, logger)?;
-        let tls = settings.map(|(settings, pair)| Tls {
+        let files = match port.cert_file.clone().zip(port.key_file.clone()) {
+            None if port.auto_tls => Some(self_made::files(config, port.side, logger)?),
+            given => given,
+        };
+        let credentials = Credentials::read(port, files)?;
+        let tls = ServerSettings::new(&config.tls, port, &credentials)?.map(|settings| Tls {
             settings,
-            pair,
-            revoked,
             names_users: port.side == Side::Client && port.client_cert_auth,
             checks_addresses: port.side == Side::Peer && !port.skip_address_check,
             refuses_clients: port.side == Side::Peer && port.allowed_common_names.is_empty(),
@@ -165,12 +161,36 @@ impl Acceptor {
             );
             info!(logger, "starting with {} TLS", port.side.name(); "tls-info" => files);
         }
-        Ok(Self::with(port.side, tls, port.allow_plain, logger.clone()))
+        Ok(Self::with(credentials, tls, port.allow_plain, logger.clone()))
     }
 
-    fn with(side: Side, tls: Option<Tls>, plain: bool, logger: Logger) -> Self {
-        let (plain, rejections) = (watch::Sender::new(plain), Burst::default());
-        Self(Arc::new(AcceptorState { side, tls, plain, rejections, logger }))
+    fn with(credentials: Credentials, tls: Option<Tls>, plain: bool, logger: Logger) -> Self {
+        Self(Arc::new(AcceptorState {
+            side: credentials.side,
+            credentials: Arc::new(credentials),
+            tls,
+            plain: watch::Sender::new(plain),
+            rejections: Burst::default(),
+            logger,
+        }))
+    }
+
+    /// Follows the port's files and the clock from now on: ends connections whose certificate is no
+    /// longer valid, and reports when the port's own certificates expire.
+    ///
+    /// # Errors
+    /// Fails if the system refuses a thread.
+    pub fn start_monitor(&self, metrics: &Metrics) -> Result<(), Fatal> {
+        let credentials = &self.0.credentials;
+        if !self.has_tls() && credentials.listed.is_none() && credentials.client_pair.is_none() {
+            return Ok(());
+        }
+        monitor::start(credentials, metrics.clone(), &self.0.logger)
+    }
+
+    /// Returns the connector that shares the files and the monitor of this peer port.
+    pub(crate) fn connector(&self, config: &Config) -> Result<Connector, Fatal> {
+        Connector::new(config, &self.0.credentials)
     }
 
     /// Returns whether the listener speaks TLS.
@@ -205,8 +225,7 @@ impl Acceptor {
     pub(crate) async fn accept(&self, client: Connected) -> Option<Accepted> {
         let (from, security) = (client.from, client.security);
         let Some(tls) = self.0.tls.as_ref().filter(|_| security != Some(Security::Plain)) else {
-            let plain =
-                Accepted { socket: Socket::Plain(client.stream), identity: None, plain: None };
+            let plain = Accepted::without_tls(client.stream, None);
             return (security != Some(Security::Tls)).then_some(plain);
         };
         // Boxed, because it is large, and connections last much longer than handshakes.
@@ -230,7 +249,7 @@ impl Acceptor {
         if socket.peek().await? != HANDSHAKE_RECORD {
             if security.map_or_else(|| self.accepts_plain(), |it| it == Security::Both) {
                 let plain = security.is_none().then(|| self.0.plain.subscribe());
-                return Ok(Accepted { socket: Socket::Plain(socket), identity: None, plain });
+                return Ok(Accepted::without_tls(socket, plain));
             }
             socket.write_all(speaks_https().as_bytes()).await?;
             let error = "tls: first record does not look like a TLS handshake";
@@ -238,34 +257,31 @@ impl Acceptor {
         }
         let started = LazyConfigAcceptor::new(Default::default(), socket).await?;
         let server_name = started.client_hello().server_name().unwrap_or_default().to_owned();
-        if tls.pair.current().is_err() {
-            sleep(REPLACING_PAUSE).await;
-        }
-        let finishing = started.into_stream(Arc::clone(&tls.settings)).into_fallible();
+        let credentials = &self.0.credentials;
+        let finishing = started.into_stream(tls.settings.current(credentials)).into_fallible();
         let mut stream = finishing.await.map_err(|(error, socket)| {
-            let rejection = Rejection::from(error);
-            // Without a usable certificate, rustls says only that there is none.
-            let error = tls.pair.current().err().unwrap_or(rejection.error);
-            let (server_name, socket) = (server_name.clone(), Some(socket));
-            Rejection { error, server_name, socket, ..rejection }
+            let server_name = server_name.clone();
+            Rejection { server_name, socket: Some(socket), ..Rejection::from(error) }
         })?;
-        let certificates = stream.get_ref().1.peer_certificates().unwrap_or_default();
-        let common_name = match certificates.first() {
-            Some(certificate) => {
-                let read = Subject::of(certificate);
-                let subject = read.clone().unwrap_or_default();
-                if let Err(error) = tls.check(certificates, read, from).await {
-                    // The client may be gone already.
-                    let _unheard = stream.shutdown().await;
-                    let socket = Some(stream.into_inner().0);
-                    return Err(Rejection { error, server_name, subject, socket, is_probe: false });
-                }
-                tls.names_users.then(|| subject.common_name.into())
+        let presented = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
+        let mut identity = TlsIdentity::default();
+        let mut lapse = None;
+        if let Some((leaf, intermediates)) = presented.split_first() {
+            let chain = Chain::parse(leaf, intermediates)
+                .map_err(|refusal| Rejection::new(refusal.to_string()))?;
+            let checked = tls.check(&chain.leaf, from).await;
+            if let Err(error) = checked.and_then(|()| credentials.check_revoked(&chain)) {
+                // The client may be gone already.
+                let _unheard = stream.shutdown().await;
+                let socket = Some(stream.into_inner().0);
+                let certificate = Some(Box::new(chain.leaf));
+                return Err(Rejection { error, server_name, certificate, socket, is_probe: false });
             }
-            None => None,
-        };
-        let identity = Some(TlsIdentity { common_name });
-        Ok(Accepted { socket: Socket::Tls(Box::new(stream)), identity, plain: None })
+            identity.common_name = tls.names_users.then(|| chain.leaf.common_name.into());
+            credentials.open.register(Usage::Client, presented, lapse.insert(Lapse::default()));
+        }
+        let socket = Socket::Tls(Box::new(stream));
+        Ok(Accepted { socket, identity: Some(identity), plain: None, lapse })
     }
 
     /// Logs that a client began a TLS handshake at a listener without TLS.
@@ -280,10 +296,12 @@ impl Acceptor {
 
     /// Logs a refused connection, with the message and the fields of etcd.
     fn report(&self, from: SocketAddr, rejection: &Rejection) {
-        let Rejection { error, server_name, subject, is_probe, .. } = rejection;
+        let Rejection { error, server_name, certificate, is_probe, .. } = rejection;
         let (logger, side) = (&self.0.logger, self.0.side.name());
-        let (remote, names) = (from.to_string(), subject.dns_names.join(","));
-        let addresses: Vec<_> = subject.addresses.iter().map(ToString::to_string).collect();
+        let remote = from.to_string();
+        let names = certificate.as_ref().map(|it| it.dns_names().join(",")).unwrap_or_default();
+        let addresses = certificate.iter().flat_map(|it| it.addresses());
+        let addresses: Vec<_> = addresses.map(ToString::to_string).collect();
         let addresses = addresses.join(",");
         if *is_probe {
             debug!(logger, "rejected connection on {side} endpoint";
@@ -297,39 +315,32 @@ impl Acceptor {
 }
 
 impl Tls {
-    /// Checks what the handshake itself does not: the peer's address and the revocation list. An
-    /// unreadable `subject` matters only where something depends on it.
+    /// Checks what the handshake itself does not: that a peer is a member, and its address.
     async fn check(
         &self,
-        certificates: &[CertificateDer<'_>],
-        subject: Result<Subject, String>,
+        certificate: &Certificate,
         from: Option<SocketAddr>,
     ) -> Result<(), String> {
-        if self.refuses_clients
-            && let Some(leaf) = certificates.first()
-        {
-            check_member(leaf, subject.as_ref()?)?;
+        if self.refuses_clients {
+            check_member(certificate)?;
         }
-        if let Some(from) = from.filter(|_| self.checks_addresses) {
-            address::check(&subject?, from.ip().to_canonical()).await?;
-        } else if self.names_users {
-            subject?;
-        }
-        self.revoked.as_ref().map_or(Ok(()), |revoked| revoked.check(certificates))
+        let Some(from) = from.filter(|_| self.checks_addresses) else { return Ok(()) };
+        let address = from.ip().to_canonical();
+        address::check(certificate.addresses(), certificate.dns_names(), address).await
     }
 }
 
 /// Refuses the certificate of a client: one that names no host and is not valid for a server. One
 /// authority often signs for both ports, and a peer may act as any user. etcd accepts these.
-fn check_member(certificate: &CertificateDer<'_>, subject: &Subject) -> Result<(), String> {
-    let names_host = !subject.addresses.is_empty() || !subject.dns_names.is_empty();
-    if names_host || Subject::check(certificate, Usage::Server, UnixTime::now()).is_ok() {
+fn check_member(certificate: &Certificate) -> Result<(), String> {
+    let names_host = !certificate.addresses().is_empty() || !certificate.dns_names().is_empty();
+    if names_host || certificate.allows(Usage::Server) {
         return Ok(());
     }
     Err(format!(
         "the certificate {:?} is for a client, not for a member: it names no host; to admit it, \
          list the names of all members in --peer-cert-allowed-cn",
-        subject.common_name
+        certificate.common_name
     ))
 }
 

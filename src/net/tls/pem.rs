@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
+use metastore_x509::{Authorities, Certificate, Refusal, certified_key};
 use rustls::{
-    Error, InconsistentKeys,
-    crypto::CryptoProvider,
+    crypto::aws_lc_rs::sign::any_supported_type,
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
     sign::CertifiedKey,
 };
@@ -20,10 +20,7 @@ pub(super) fn without_bom(content: &[u8]) -> &[u8] {
 ///
 /// # Errors
 /// The error names the file, and says what it contains instead.
-pub(super) fn certificates(
-    path: &Path,
-    content: &[u8],
-) -> Result<Vec<CertificateDer<'static>>, String> {
+fn certificates(path: &Path, content: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
     let file = path.display();
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(without_bom(content)).collect();
     let found = found.map_err(|error| format!("{file} is damaged: {error}"))?;
@@ -34,6 +31,20 @@ pub(super) fn certificates(
         format!("{file} contains a private key, not a certificate")
     } else {
         format!("{file} contains no certificate in PEM form")
+    })
+}
+
+/// Returns the authorities in a file, which are read again when it has changed.
+pub(super) fn authorities(path: &Path) -> Watched<Authorities> {
+    let file = path.to_owned();
+    Watched::new(vec![path.to_owned()], move |contents| {
+        let listed = certificates(&file, contents.first().map(Vec::as_slice).unwrap_or_default())?;
+        let parsed = listed.iter().zip(1..).map(|(der, place): (_, u32)| {
+            Certificate::parse(der).map_err(|Refusal { reason, .. }| {
+                format!("certificate {place} in {} cannot be used: {reason}", file.display())
+            })
+        });
+        parsed.collect::<Result<_, _>>().map(Authorities)
     })
 }
 
@@ -54,19 +65,14 @@ fn private_key(path: &Path, content: &[u8]) -> Result<PrivateKeyDer<'static>, St
 
 /// Returns a certificate and its key, which are read again when their files have changed. Expired
 /// certificates count as valid here, as in etcd: the other side refuses them.
-pub(super) fn key_pair(
-    cert_file: &Path,
-    key_file: &Path,
-    provider: &CryptoProvider,
-) -> Watched<CertifiedKey> {
+pub(super) fn key_pair(cert_file: &Path, key_file: &Path) -> Watched<CertifiedKey> {
     let paths = vec![cert_file.to_owned(), key_file.to_owned()];
-    let provider = provider.clone();
     let (cert_file, key_file) = (cert_file.to_owned(), key_file.to_owned());
     Watched::new(paths, move |contents| {
         let [cert, key] = contents else { return Err("two files are needed".to_owned()) };
         let chain = certificates(&cert_file, cert)?;
         let key = private_key(&key_file, key)?;
-        fit(&cert_file, chain, &key_file, key, &provider)
+        fit(&cert_file, chain, &key_file, key)
     })
 }
 
@@ -78,9 +84,12 @@ fn fit(
     chain: Vec<CertificateDer<'static>>,
     key_file: &Path,
     key: PrivateKeyDer<'static>,
-    provider: &CryptoProvider,
 ) -> Result<CertifiedKey, String> {
     let (cert_file, key_file) = (cert_file.display(), key_file.display());
+    if let Some(leaf) = chain.first() {
+        let checked = Certificate::parse(leaf).and_then(|leaf| leaf.check_key());
+        checked.map_err(|why| format!("the certificate in {cert_file} cannot be used: {why}"))?;
+    }
     let bytes = key.secret_der().to_vec();
     // Like Go, tries all three forms, whatever the label says.
     let others = [
@@ -88,16 +97,10 @@ fn fit(
         PrivateKeyDer::Sec1(bytes.clone().into()),
         PrivateKeyDer::Pkcs1(bytes.into()),
     ];
-    let load = |key| provider.key_provider.load_private_key(key);
+    let load = |key: PrivateKeyDer<'_>| any_supported_type(&key);
     let loaded =
         load(key).or_else(|error| others.into_iter().find_map(|key| load(key).ok()).ok_or(error));
     let key = loaded.map_err(|error| format!("the key in {key_file} cannot be used: {error}"))?;
-    let pair = CertifiedKey::new(chain, key);
-    match pair.keys_match() {
-        Ok(()) | Err(Error::InconsistentKeys(InconsistentKeys::Unknown)) => Ok(pair),
-        Err(Error::InconsistentKeys(_)) => {
-            Err(format!("the key in {key_file} does not fit the certificate in {cert_file}"))
-        }
-        Err(error) => Err(format!("the certificate in {cert_file} cannot be used: {error}")),
-    }
+    certified_key(chain, key)
+        .map_err(|_| format!("the key in {key_file} does not fit the certificate in {cert_file}"))
 }

@@ -3,6 +3,7 @@
 
 use std::io;
 
+use metastore_x509::Refusal;
 use rustls::{AlertDescription, CertificateError, Error};
 
 /// Returns the text of a TLS error, or `None` if the error has another cause.
@@ -14,7 +15,8 @@ pub fn explain(error: &io::Error) -> Option<String> {
     error.get_ref()?.downcast_ref::<Error>().map(text)
 }
 
-fn text(error: &Error) -> String {
+/// Returns the text of an error of rustls.
+pub(super) fn text(error: &Error) -> String {
     let unverified = |why: &str| format!("tls: failed to verify certificate: x509: {why}");
     match error {
         Error::NoCertificatesPresented => "tls: client didn't provide a certificate".to_owned(),
@@ -37,7 +39,13 @@ fn text(error: &Error) -> String {
                 "client certificate authentication failed: it has none of the allowed names"
                     .to_owned()
             }
-            other => unverified(&other.to_string()),
+            CertificateError::NotValidForNameContext { expected, presented } => {
+                let valid = presented.join(", ");
+                unverified(&format!("certificate is valid for {valid}, not {}", expected.to_str()))
+            }
+            other => unverified(
+                &Refusal::inside(other).map_or_else(|| other.to_string(), Refusal::to_string),
+            ),
         },
         other => format!("tls: {other}"),
     }

@@ -5,39 +5,33 @@
 
 use std::{collections::HashSet, path::Path};
 
-use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, pem::PemObject as _};
+use metastore_x509::Chain;
+use rustls::pki_types::{CertificateRevocationListDer, pem::PemObject as _};
 use x509_parser::{prelude::FromDer as _, revocation_list::CertificateRevocationList};
 
-use super::{pem::without_bom, subject::serial, watched::Watched};
+use super::{pem::without_bom, watched::Watched};
 
-/// Serial numbers of revoked certificates, in hexadecimal. Read again when the file has changed.
+/// Serial numbers of revoked certificates, in hexadecimal.
 #[derive(Debug)]
-pub(super) struct Revoked(Watched<HashSet<String>>);
+pub(super) struct Revoked(HashSet<String>);
 
 impl Revoked {
-    pub(super) fn new(path: &Path) -> Self {
+    /// Returns the list in a file, which is read again when it has changed.
+    pub(super) fn watch(path: &Path) -> Watched<Self> {
         let file = path.to_owned();
-        let parse = move |contents: &[Vec<u8>]| {
+        Watched::new(vec![path.to_owned()], move |contents| {
             let content = contents.first().map(Vec::as_slice).unwrap_or_default();
-            serials(content)
-                .ok_or_else(|| format!("{} is not a certificate revocation list", file.display()))
-        };
-        Self(Watched::new(vec![path.to_owned()], parse))
+            let other = || format!("{} is not a certificate revocation list", file.display());
+            serials(content).map(Self).ok_or_else(other)
+        })
     }
 
-    /// Checks that the list can be read, and that it contains none of these certificates.
-    ///
-    /// # Errors
-    /// Fails also if the list is missing or damaged, because then nobody knows who is revoked.
-    pub(super) fn check(&self, certificates: &[CertificateDer<'_>]) -> Result<(), String> {
-        let revoked = self.0.current()?;
-        for certificate in certificates {
-            let serial = serial(certificate)?;
-            if revoked.contains(&serial) {
-                return Err(format!("certificate serial {serial} revoked"));
-            }
+    /// Checks that the list contains no certificate of a chain.
+    pub(super) fn check(&self, chain: &Chain) -> Result<(), String> {
+        match chain.certificates().find(|certificate| self.0.contains(&certificate.serial)) {
+            Some(revoked) => Err(format!("certificate serial {} revoked", revoked.serial)),
+            None => Ok(()),
         }
-        Ok(())
     }
 }
 

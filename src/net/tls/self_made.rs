@@ -12,17 +12,15 @@ use std::{
     time::Duration,
 };
 
+use metastore_x509::{Certificate, Usage, check_path};
 use rcgen::{
     CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, KeyPair, KeyUsagePurpose,
 };
-use rustls::{crypto::aws_lc_rs, pki_types::UnixTime};
+use rustls::pki_types::UnixTime;
 use slog::{Logger, info};
 use time::OffsetDateTime;
 
-use super::{
-    pem,
-    subject::{Subject, Usage},
-};
+use super::pem;
 use crate::{
     config::{Config, Listener, Side, is_unspecified, normalize_host, split_url},
     error::Fatal,
@@ -66,10 +64,9 @@ pub(super) fn files(
 }
 
 fn is_usable(cert: &Path, key: &Path) -> bool {
-    let pair = pem::key_pair(cert, key, &aws_lc_rs::default_provider()).current();
-    pair.is_ok_and(|pair| {
-        let leaf = pair.cert.first();
-        leaf.is_some_and(|leaf| Subject::check(leaf, Usage::Server, UnixTime::now()).is_ok())
+    pem::key_pair(cert, key).current().is_ok_and(|pair| {
+        let leaf = pair.cert.first().and_then(|der| Certificate::parse(der).ok());
+        leaf.is_some_and(|leaf| check_path(&[&leaf], Usage::Server, UnixTime::now()).is_ok())
     })
 }
 

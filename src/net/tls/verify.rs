@@ -1,86 +1,63 @@
 //! Verifies the certificates of clients, and of the members that this one connects to.
 
-use std::sync::{Arc, OnceLock};
+use std::{iter, sync::Arc};
 
+use metastore_x509::{
+    Authorities, Certificate, Chain, Refusal, Usage, verify_tls12_signature, verify_tls13_signature,
+};
 use rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme,
-    client::{
-        danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
-        verify_server_cert_signed_by_trust_anchor, verify_server_name,
-    },
-    crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature},
+    client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
+    crypto::aws_lc_rs,
     pki_types::{CertificateDer, ServerName, UnixTime},
-    server::{
-        ParsedCertificate,
-        danger::{ClientCertVerified, ClientCertVerifier},
-    },
+    server::danger::{ClientCertVerified, ClientCertVerifier},
 };
 
 use super::{
-    authorities::Authorities,
-    subject::{Subject, Usage},
+    credentials::{Credentials, verify_chain},
+    lapse::Lapse,
 };
 use crate::config::TlsPort;
 
 /// Names of which a certificate must have one. Applies to both directions, as in etcd.
 #[derive(Debug, Clone, Default)]
 pub(super) struct AllowedNames {
-    hostnames: Vec<ServerName<'static>>,
+    hostnames: Vec<String>,
     common_names: Vec<String>,
 }
 
 impl AllowedNames {
-    /// # Errors
-    /// Returns the name that is not a host name.
-    pub(super) fn new(port: &TlsPort) -> Result<Self, String> {
-        let parse = |name: &String| ServerName::try_from(name.clone()).map_err(|_| name.clone());
-        let hostnames = port.allowed_hostnames.iter().map(parse).collect::<Result<_, _>>()?;
-        Ok(Self { hostnames, common_names: port.allowed_common_names.clone() })
+    pub(super) fn new(port: &TlsPort) -> Self {
+        let hostnames = port.allowed_hostnames.clone();
+        Self { hostnames, common_names: port.allowed_common_names.clone() }
     }
 
     /// Refuses with an error that sends the alert `bad_certificate`, which etcd's tools know.
-    fn check(&self, certificate: &CertificateDer<'_>) -> Result<(), Error> {
-        if !self.common_names.is_empty() {
-            let subject = Subject::of(certificate);
-            if !subject.is_ok_and(|subject| self.common_names.contains(&subject.common_name)) {
-                return Err(CertificateError::NotValidForName.into());
-            }
-        }
-        if self.hostnames.is_empty() {
-            return Ok(());
-        }
-        let parsed = ParsedCertificate::try_from(certificate)?;
-        let is_valid = |name| verify_server_name(&parsed, name).is_ok();
-        if self.hostnames.iter().any(is_valid) {
-            return Ok(());
-        }
-        Err(CertificateError::NotValidForName.into())
+    fn check(&self, certificate: &Certificate) -> Result<(), Error> {
+        let Self { hostnames, common_names } = self;
+        let is_named = common_names.is_empty() || common_names.contains(&certificate.common_name);
+        let has_host =
+            hostnames.is_empty() || hostnames.iter().any(|host| certificate.is_valid_for(host));
+        if is_named && has_host { Ok(()) } else { Err(CertificateError::NotValidForName.into()) }
     }
 }
 
-/// Returns the error for a certificate of another authority. If that has the same name as a known
-/// one, webpki says only that the signature is wrong.
-fn unknown_issuer(error: Error) -> Error {
-    match error {
-        Error::InvalidCertificate(CertificateError::BadSignature) => {
-            CertificateError::UnknownIssuer.into()
-        }
-        other => other,
-    }
+fn supported_schemes() -> Vec<SignatureScheme> {
+    aws_lc_rs::default_provider().signature_verification_algorithms.supported_schemes()
 }
 
 /// Verifies the certificates of clients and of connecting peers.
 #[derive(Debug)]
 pub(super) struct ClientVerifier {
-    /// Verifier of webpki.
-    pub(super) webpki: Arc<dyn ClientCertVerifier>,
-    pub(super) authorities: Authorities,
+    pub(super) authorities: Arc<Authorities>,
+    /// Names of authorities, by which a client chooses among its certificates.
+    pub(super) hints: Vec<DistinguishedName>,
     pub(super) allowed: AllowedNames,
 }
 
 impl ClientCertVerifier for ClientVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.webpki.root_hint_subjects()
+        &self.hints
     }
 
     fn client_auth_mandatory(&self) -> bool {
@@ -93,11 +70,9 @@ impl ClientCertVerifier for ClientVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        if !self.authorities.lists(end_entity, Usage::Client, now)? {
-            let verified = self.webpki.verify_client_cert(end_entity, intermediates, now);
-            verified.map_err(unknown_issuer)?;
-        }
-        self.allowed.check(end_entity).map(|()| ClientCertVerified::assertion())
+        let chain = Chain::parse(end_entity, intermediates)?;
+        verify_chain(&self.authorities, &chain, Usage::Client, now)?;
+        self.allowed.check(&chain.leaf).map(|()| ClientCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
@@ -106,7 +81,7 @@ impl ClientCertVerifier for ClientVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.webpki.verify_tls12_signature(message, certificate, signature)
+        verify_tls12_signature(message, certificate, signature)
     }
 
     fn verify_tls13_signature(
@@ -115,24 +90,30 @@ impl ClientCertVerifier for ClientVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.webpki.verify_tls13_signature(message, certificate, signature)
+        verify_tls13_signature(message, certificate, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.webpki.supported_verify_schemes()
+        supported_schemes()
     }
 }
 
 /// Verifies the certificates of members that this one connects to.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct ServerVerifier {
-    /// Authorities. Filled with the system's at the first use, because a cluster without TLS needs
-    /// none.
-    pub(super) authorities: OnceLock<Authorities>,
+    pub(super) credentials: Arc<Credentials>,
     pub(super) allowed: AllowedNames,
     /// Whether any certificate is accepted, as between members with `--peer-auto-tls`.
     pub(super) accepts_all: bool,
-    pub(super) algorithms: WebPkiSupportedAlgorithms,
+    /// Signal for the certificates that this verifier accepts, if somebody waits for one.
+    pub(super) lapse: Option<Lapse>,
+}
+
+impl ServerVerifier {
+    /// Creates a verifier that allows all names.
+    pub(super) fn new(credentials: Arc<Credentials>) -> Self {
+        Self { credentials, allowed: AllowedNames::default(), accepts_all: false, lapse: None }
+    }
 }
 
 impl ServerCertVerifier for ServerVerifier {
@@ -147,21 +128,20 @@ impl ServerCertVerifier for ServerVerifier {
         if self.accepts_all {
             return Ok(ServerCertVerified::assertion());
         }
-        let authorities = self.authorities.get_or_init(Authorities::of_system);
-        let parsed = ParsedCertificate::try_from(end_entity)?;
-        if !authorities.lists(end_entity, Usage::Server, now)? {
-            let (roots, algorithms) = (&authorities.roots, self.algorithms.all);
-            verify_server_cert_signed_by_trust_anchor(
-                &parsed,
-                roots,
-                intermediates,
-                now,
-                algorithms,
-            )
-            .map_err(unknown_issuer)?;
+        let chain = Chain::parse(end_entity, intermediates)?;
+        verify_chain(&self.credentials.authorities(), &chain, Usage::Server, now)?;
+        chain.leaf.check_server_name(server_name)?;
+        self.allowed.check(&chain.leaf)?;
+        // Unlike etcd: a revoked member would otherwise still be sent every write.
+        self.credentials.check_revoked(&chain).map_err(|why| {
+            Refusal::new(why, "give that member a new certificate, or correct --peer-crl-file")
+        })?;
+        if let Some(lapse) = &self.lapse {
+            let presented = iter::once(end_entity).chain(intermediates);
+            let presented = presented.map(|der| der.clone().into_owned()).collect();
+            self.credentials.open.register(Usage::Server, presented, lapse);
         }
-        verify_server_name(&parsed, server_name)?;
-        self.allowed.check(end_entity).map(|()| ServerCertVerified::assertion())
+        Ok(ServerCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
@@ -170,7 +150,7 @@ impl ServerCertVerifier for ServerVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls12_signature(message, certificate, signature, &self.algorithms)
+        verify_tls12_signature(message, certificate, signature)
     }
 
     fn verify_tls13_signature(
@@ -179,10 +159,10 @@ impl ServerCertVerifier for ServerVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, certificate, signature, &self.algorithms)
+        verify_tls13_signature(message, certificate, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.algorithms.supported_schemes()
+        supported_schemes()
     }
 }

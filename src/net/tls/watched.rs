@@ -8,7 +8,7 @@ use std::{
     time::{SystemTime, UNIX_EPOCH},
 };
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 
 /// Time after a change in which the files are read at every use. A second change within the grain
 /// of the file system's clock would otherwise go unnoticed.
@@ -23,13 +23,17 @@ pub(super) struct Watched<T> {
     parse: Box<Parse<T>>,
     // A lock because every connection has a task. Held while changed files are read, which are
     // small.
-    last: Mutex<Option<Last<T>>>,
+    last: Mutex<Last<T>>,
 }
 
 struct Last<T> {
     /// Properties of the files when they were read, or `None` if one may still change unnoticed.
     stamps: Option<Vec<Stamp>>,
+    /// Contents from which `value` was made; `None` if a file could not be read.
+    contents: Option<Vec<Vec<u8>>>,
     value: Result<Arc<T>, String>,
+    /// The newest `value` that was no error.
+    good: Option<Arc<T>>,
 }
 
 /// Properties of a file that change with its content: device, inode, size, and the times of the
@@ -43,35 +47,59 @@ impl<T> Watched<T> {
         paths: Vec<PathBuf>,
         parse: impl Fn(&[Vec<u8>]) -> Result<T, String> + Send + Sync + 'static,
     ) -> Self {
-        Self { paths, parse: Box::new(parse), last: Mutex::new(None) }
+        let last = Last { stamps: None, contents: None, value: Err(String::new()), good: None };
+        Self { paths, parse: Box::new(parse), last: Mutex::new(last) }
     }
 
-    /// Returns the value of the present files.
+    /// Returns the value of the present files. It is the same `Arc` until their contents change.
     ///
     /// # Errors
     /// Returns the reason why the files cannot be used, with the name of the file.
     pub(super) fn current(&self) -> Result<Arc<T>, String> {
+        self.refresh().value.clone()
+    }
+
+    /// Returns the value of the present files, or else the last one that the files had.
+    pub(super) fn last_good(&self) -> Option<Arc<T>> {
+        self.refresh().good.clone()
+    }
+
+    fn refresh(&self) -> MutexGuard<'_, Last<T>> {
         // Before the files are read: a change in between is noticed next time.
         let stamps = self.paths.iter().map(|path| stamp(path)).collect::<Option<Vec<_>>>();
         let mut last = self.last.lock();
-        if let Some(last) = &*last
-            && stamps.is_some()
-            && last.stamps == stamps
-        {
-            return last.value.clone();
+        if stamps.is_some() && last.stamps == stamps {
+            return last;
         }
-        let value = self.read().map(Arc::new);
-        *last = Some(Last { stamps: stamps.filter(|all| is_settled(all)), value: value.clone() });
-        value
+        match self.read() {
+            Ok(contents) => {
+                if last.contents.as_ref() != Some(&contents) {
+                    last.value = (self.parse)(&contents).map(Arc::new);
+                    last.good = last.value.clone().ok().or_else(|| last.good.clone());
+                    last.contents = Some(contents);
+                }
+                last.stamps = stamps.filter(|all| is_settled(all));
+            }
+            // The cause may pass without a change of the file, as a lack of descriptors does.
+            Err(why) => {
+                let good = last.good.take();
+                *last = Last { stamps: None, contents: None, value: Err(why), good };
+            }
+        }
+        last
     }
 
-    fn read(&self) -> Result<T, String> {
+    fn read(&self) -> Result<Vec<Vec<u8>>, String> {
         let read = |path: &PathBuf| {
             fs::read(path).map_err(|error| format!("cannot read {}: {error}", path.display()))
         };
-        let contents = self.paths.iter().map(read).collect::<Result<Vec<_>, _>>()?;
-        (self.parse)(&contents)
+        self.paths.iter().map(read).collect()
     }
+}
+
+/// Returns whether two values are from the same reading of their files.
+pub(super) fn is_same<T>(one: Option<&Arc<T>>, other: Option<&Arc<T>>) -> bool {
+    one.map(Arc::as_ptr) == other.map(Arc::as_ptr)
 }
 
 /// Returns the properties of a file, or of the file that a symbolic link leads to.
@@ -118,5 +146,7 @@ mod tests {
         assert_eq!(watched.current().as_deref().map(String::as_str), Ok("new"));
         fs::write(&path, [0xff]).expect("a file");
         assert!(watched.current().is_err());
+        fs::remove_file(&path).expect("a removed file");
+        assert_eq!(watched.last_good().as_deref().map(String::as_str), Some("new"));
     }
 }

@@ -94,6 +94,9 @@ async fn send_within(
 ) -> Result<(), SendError> {
     let Transfer { url, identity, message, format, dir, sound } = transfer;
     let to = message.get_to();
+    let (request, lapse) = client
+        .lasting_stream(&url, PATH, &identity, to)
+        .map_err(|failure| SendError::Failed(failure.to_string()))?;
     let (buffers, body) = mpsc::channel::<io::Result<Bytes>>(BUFFERS);
     let reading = tokio::task::spawn_blocking(move || {
         let read = read_image(&message, format, &dir, &sound, &buffers);
@@ -110,7 +113,7 @@ async fn send_within(
         progress.fetch_add(1, Ordering::Relaxed);
         Some((buffer, (body, progress)))
     });
-    let request = client.stream(&url, PATH, &identity, to).body(Body::wrap_stream(body));
+    let request = request.body(Body::wrap_stream(body));
     let exchange = async {
         let response = request.send().await.map_err(|error| client::call_error(&error))?;
         client::understood(&response)?;
@@ -121,6 +124,7 @@ async fn send_within(
     };
     let result = tokio::select! {
         done = exchange => done.map_err(|failure| failure.to_string()),
+        why = lapse.occurred() => Err(why),
         () = stalled(&taken, progress_timeout) => {
             Err(format!("no progress for {progress_timeout:?}"))
         }
