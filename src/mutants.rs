@@ -39,6 +39,16 @@ mutants! {
     IgnoreAuthRevision,
     /// A watch is created without a check of the permissions.
     WatchUnchecked,
+    /// A member without its first state takes authentication for disabled.
+    OpenWithoutState,
+    /// An open stream is not checked again when users or roles change.
+    StreamOutlivesRights,
+    /// `--cors *` also admits the credentials that a browser attaches by itself.
+    WildcardCoversCredentials,
+    /// An empty password logs in if the stored hash fits it.
+    EmptyPasswordLogsIn,
+    /// A signed token is accepted before its time.
+    IgnoreNotBefore,
     /// A token remains valid after the password was changed.
     TokenSurvivesPassword,
     /// A peer without a certificate is admitted, although the members have an authority.

@@ -1,8 +1,12 @@
 //! Tests of users and roles: what each call and each route needs, and how long a login lasts.
 
 mod in_process;
+#[path = "users/shares.rs"]
+mod shares;
 #[path = "users/table.rs"]
 mod table;
+#[path = "users/ways_in.rs"]
+mod ways_in;
 
 use metastore::proto::etcdserverpb::{
     AuthDisableRequest, AuthEnableRequest, AuthUserChangePasswordRequest, AuthUserDeleteRequest,

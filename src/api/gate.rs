@@ -1,7 +1,7 @@
 //! Admission control: every request passes the gate, whatever its protocol.
 //!
-//! The gate limits the number of requests in flight and records their latency. It treats every
-//! client as anonymous; TLS identities and role checks would belong here.
+//! The gate limits the number of requests in flight and records their latency. It ends the requests
+//! of strangers at their deadline.
 //!
 //! Clients send bursts, because one connection carries all requests of a process. Each connection
 //! has a small share of requests that are answered at once. Requests beyond that share are not
@@ -24,10 +24,16 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use futures_util::future::BoxFuture;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore},
+    time::timeout_at,
+};
+use tonic::Status;
 
 use super::{
-    Limits, Routed,
+    Routed, STRANGER_TOO_LONG,
+    admission::Admission,
+    budget::{Client, Reservation, Resource},
     classify::{Kind, Plain},
     etcd, gateway,
     http::Refusal,
@@ -36,12 +42,11 @@ use super::{
 };
 use crate::{
     metrics::Metrics,
-    net::listener::{Held, RequestCount},
+    net::{
+        listener::{Expendable, Held, RequestCount},
+        upgrade::Takeover,
+    },
 };
-
-/// Slots beyond the limit that are reserved for operators and probes, so that they still get in
-/// when clients have filled the rest.
-const OPERATOR_PLACES: usize = 256;
 
 /// Number of requests in flight per connection that are answered without queueing.
 const SHARE: usize = 16;
@@ -53,13 +58,6 @@ const TURNS: usize = 2_048;
 /// Admission control for requests. Clones share their state.
 #[derive(Debug, Clone)]
 pub(super) struct Gate {
-    max_in_flight: usize,
-    max_lasting: usize,
-    in_flight: Arc<AtomicUsize>,
-    /// Number of requests beyond the shares of their connections, whether they are queued,
-    /// processed or being sent their response.
-    crowd: Arc<AtomicUsize>,
-    lasting: Arc<AtomicUsize>,
     turns: Arc<Semaphore>,
     read_ahead: ReadAhead,
     metrics: Metrics,
@@ -67,35 +65,8 @@ pub(super) struct Gate {
 
 impl Gate {
     /// Returns a gate that buffers the bodies of queued requests with `read_ahead`.
-    pub(super) fn new(limits: &Limits, read_ahead: ReadAhead, metrics: Metrics) -> Self {
-        Self {
-            max_in_flight: limits.max_in_flight,
-            max_lasting: limits.max_lasting,
-            in_flight: Arc::default(),
-            crowd: Arc::default(),
-            lasting: Arc::default(),
-            turns: Arc::new(Semaphore::new(TURNS)),
-            read_ahead,
-            metrics,
-        }
-    }
-
-    /// Takes a slot for a request. Returns `None` when all are taken.
-    fn enter(&self, kind: Kind, own: &RequestCount) -> Option<Permit> {
-        let own = (kind == Kind::Ordinary).then(|| Arc::clone(&own.0));
-        let share = own.as_ref().map_or(0, |own| own.fetch_add(1, Ordering::Relaxed));
-        let waits = share >= SHARE;
-        let (taken, limit) = match kind {
-            Kind::Ordinary if waits => (&self.crowd, self.max_in_flight),
-            Kind::Ordinary => (&self.in_flight, self.max_in_flight),
-            Kind::Operator => (&self.in_flight, self.max_in_flight + OPERATOR_PLACES),
-            Kind::Lasting { .. } => (&self.lasting, self.max_lasting),
-        };
-        let may_rest = kind == Kind::Lasting { tells: true };
-        let metrics = self.metrics.clone();
-        let place = Permit { taken: Arc::clone(taken), own, waits, may_rest, metrics };
-        self.metrics.http_requests_in_flight.inc();
-        (taken.fetch_add(1, Ordering::Relaxed) < limit).then_some(place)
+    pub(super) fn new(read_ahead: ReadAhead, metrics: Metrics) -> Self {
+        Self { turns: Arc::new(Semaphore::new(TURNS)), read_ahead, metrics }
     }
 
     /// Waits for the permit that a request beyond its connection's share needs. The permit is
@@ -137,7 +108,13 @@ impl Gate {
         answer: impl FnOnce(Request) -> BoxFuture<'a, Response>,
     ) -> (Response, Option<Permit>) {
         let started = Instant::now();
-        let place = self.enter(kind, own);
+        let admission = Admission::of(request.extensions());
+        let deadline = admission.deadline;
+        let place = Permit::take(kind, admission.client(), own, &self.metrics);
+        let answer = |request| {
+            let late = || etcd::refusal(Status::deadline_exceeded(STRANGER_TOO_LONG));
+            within(deadline, answer(request), late)
+        };
         let turn = match &place {
             Some(place) => self.turn(place, &mut request).await.ok(),
             None => None,
@@ -164,7 +141,14 @@ impl Gate {
         answer: impl FnOnce(Request) -> BoxFuture<'a, Routed>,
     ) -> (Response, Option<Permit>) {
         let started = Instant::now();
-        let place = self.enter(plain.kind, own);
+        let admission = Admission::of(request.extensions());
+        let deadline = admission.deadline;
+        let place = Permit::take(plain.kind, admission.client(), own, &self.metrics);
+        let late = move || match plain.is_for_gateway {
+            true => (gateway::failed(&Status::deadline_exceeded(STRANGER_TOO_LONG)), "none"),
+            false => (Refusal::unauthenticated(STRANGER_TOO_LONG).into_response(), "none"),
+        };
+        let answer = |request| within(deadline, answer(request), late);
         let turn = match &place {
             Some(place) => self.turn(place, &mut request).await,
             None => {
@@ -175,24 +159,83 @@ impl Gate {
         let (response, route) = match turn {
             Ok(None) => answer(request).await,
             Ok(turn) => TURN.scope(Cell::new(turn), answer(request)).await,
-            Err(_) if plain.is_for_gateway => (gateway::overloaded(), "none"),
+            Err(_) if plain.is_for_gateway => {
+                (gateway::failed(&etcd::status::Error::TooManyRequests.into()), "none")
+            }
             Err(refusal) => (refusal.into_response(), "none"),
         };
-        let (status, elapsed) = (response.status().as_u16(), started.elapsed());
-        self.metrics.observe_http(plain.method, route, status, elapsed);
+        if let Some(deadline) = deadline
+            && let Some(websocket) = response.extensions().get::<Takeover>()
+        {
+            websocket.end_at(deadline);
+        }
+        self.metrics.observe_http(
+            plain.method,
+            route,
+            response.status().as_u16(),
+            started.elapsed(),
+        );
         (if plain.is_head { without_body(response) } else { response }, place)
     }
 }
 
+/// Returns the answer, or that of `late` once the deadline has passed.
+fn within<'a, T: 'a>(
+    deadline: Option<tokio::time::Instant>,
+    answer: BoxFuture<'a, T>,
+    late: impl FnOnce() -> T + Send + 'a,
+) -> BoxFuture<'a, T> {
+    let Some(deadline) = deadline else { return answer };
+    Box::pin(async move { timeout_at(deadline, answer).await.unwrap_or_else(|_| late()) })
+}
+
 /// Slot of a request. Dropping it frees the slot, also when the client has disconnected.
 pub struct Permit {
-    taken: Arc<AtomicUsize>,
+    _place: Reservation,
+    /// Present for a stranger, whose request must not keep the connections of users out.
+    _expendable: Option<Expendable>,
     /// Number of requests in flight on the same connection.
     own: Option<Arc<AtomicUsize>>,
     /// Whether the request is beyond its connection's share.
     waits: bool,
     may_rest: bool,
     metrics: Metrics,
+}
+
+impl Permit {
+    /// Takes a slot for a request. Returns `None` when the client has all that it may have.
+    pub(super) fn take(
+        kind: Kind,
+        client: &Client,
+        connection: &RequestCount,
+        metrics: &Metrics,
+    ) -> Option<Self> {
+        // Strangers have too few places to need a queue.
+        let has_share = kind == Kind::Ordinary && !client.is_stranger();
+        let waits = has_share && connection.in_flight.load(Ordering::Relaxed) >= SHARE;
+        let place = match kind {
+            Kind::Ordinary if waits => client.reserve(Resource::QueuedRequests, 1),
+            Kind::Ordinary => client.reserve(Resource::Requests, 1),
+            Kind::Operator => client
+                .reserve(Resource::Requests, 1)
+                .or_else(|_| client.reserve(Resource::OperatorRequests, 1)),
+            Kind::Lasting { .. } => client.reserve(Resource::LastingRequests, 1),
+        };
+        let _place = place.ok()?;
+        let own = has_share.then(|| {
+            connection.in_flight.fetch_add(1, Ordering::Relaxed);
+            Arc::clone(&connection.in_flight)
+        });
+        metrics.http_requests_in_flight.inc();
+        Some(Self {
+            _place,
+            _expendable: client.is_stranger().then(|| connection.expendable()),
+            own,
+            waits,
+            may_rest: kind == Kind::Lasting { tells: true } && !client.is_stranger(),
+            metrics: metrics.clone(),
+        })
+    }
 }
 
 impl Held for Option<Permit> {
@@ -203,7 +246,6 @@ impl Held for Option<Permit> {
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        self.taken.fetch_sub(1, Ordering::Relaxed);
         if let Some(own) = &self.own {
             own.fetch_sub(1, Ordering::Relaxed);
         }
@@ -222,142 +264,4 @@ fn without_body(response: Response) -> Response {
 }
 
 #[cfg(test)]
-mod tests {
-    use tokio::task::yield_now;
-
-    use super::*;
-    use crate::api::http::BodyReader;
-
-    const LASTING: Kind = Kind::Lasting { tells: true };
-
-    fn gate(max_in_flight: usize, max_lasting: usize) -> Gate {
-        let limits = Limits { max_in_flight, max_lasting, ..Limits::new(1) };
-        let bodies = BodyReader::new(limits.body_memory_bytes, limits.body_idle_timeout);
-        Gate::new(&limits, ReadAhead::new(bodies, &limits), Metrics::new())
-    }
-
-    #[test]
-    fn request_slots_are_bounded_and_released() {
-        let gate = gate(2, 1);
-        let metrics = gate.metrics.clone();
-        let first = gate.enter(Kind::Ordinary, &RequestCount::default());
-        let second = gate.enter(Kind::Ordinary, &RequestCount::default());
-        assert!(first.is_some() && second.is_some());
-        assert!(gate.enter(Kind::Ordinary, &RequestCount::default()).is_none());
-        assert!(
-            gate.enter(Kind::Operator, &RequestCount::default()).is_some(),
-            "operators have places of their own"
-        );
-        assert_eq!(metrics.http_requests_in_flight.get(), 2);
-        drop(first);
-        assert!(gate.enter(Kind::Ordinary, &RequestCount::default()).is_some());
-        drop(second);
-        assert_eq!(metrics.http_requests_in_flight.get(), 0);
-    }
-
-    #[test]
-    fn operator_requests_are_bounded_too() {
-        let gate = gate(0, 0);
-        let places: Vec<_> = (0..OPERATOR_PLACES)
-            .map(|_| gate.enter(Kind::Operator, &RequestCount::default()))
-            .collect();
-        assert!(places.iter().all(Option::is_some));
-        assert!(gate.enter(Kind::Operator, &RequestCount::default()).is_none());
-    }
-
-    #[test]
-    fn long_lived_streams_leave_slots_for_ordinary_requests() {
-        let gate = gate(1, 1);
-        let lasting = gate.enter(LASTING, &RequestCount::default());
-        assert!(lasting.is_some() && gate.enter(LASTING, &RequestCount::default()).is_none());
-        assert!(gate.enter(Kind::Ordinary, &RequestCount::default()).is_some());
-        drop(lasting);
-        assert!(gate.enter(LASTING, &RequestCount::default()).is_some());
-    }
-
-    /// Sends a request on a connection. Its handler adds a permit to `begun`, then waits for one
-    /// from `release`.
-    async fn ask(
-        gate: Gate,
-        own: RequestCount,
-        begun: Arc<Semaphore>,
-        release: Arc<Semaphore>,
-    ) -> u16 {
-        let request = Request::get("/key").body(Body::empty()).expect("a request");
-        let answer = |_| -> BoxFuture<'_, Routed> {
-            begun.add_permits(1);
-            Box::pin(async {
-                release.acquire().await.expect("it is not closed").forget();
-                ("a value".into_response(), "/{key}")
-            })
-        };
-        let (response, _place) = gate.pass_plain(Plain::of(&request), &own, request, answer).await;
-        response.status().as_u16()
-    }
-
-    #[tokio::test]
-    async fn a_burst_on_one_connection_leaves_slots_for_others() {
-        const BURST: usize = SHARE + TURNS + 1_000;
-        let gate = gate(BURST - SHARE, 1);
-        let (begun, release) = (Arc::new(Semaphore::new(0)), Arc::new(Semaphore::new(0)));
-        let ask = |own: &RequestCount| {
-            tokio::spawn(ask(gate.clone(), own.clone(), Arc::clone(&begun), Arc::clone(&release)))
-        };
-        let (greedy, modest) = (RequestCount::default(), RequestCount::default());
-        let mut burst: Vec<_> = (0..BURST).map(|_| ask(&greedy)).collect();
-        let begin = async |count: usize| {
-            let all = begun.acquire_many(u32::try_from(count).expect("few")).await;
-            all.expect("it is not closed").forget();
-        };
-        begin(SHARE + TURNS).await;
-        while gate.crowd.load(Ordering::Relaxed) < BURST - SHARE {
-            yield_now().await;
-        }
-        assert_eq!(ask(&greedy).await.expect("no panic"), 429, "no more can be held");
-        assert_eq!(begun.available_permits(), 0, "the others wait");
-        burst.push(ask(&modest));
-        begin(1).await;
-        release.add_permits(burst.len());
-        for answered in burst {
-            assert_eq!(answered.await.expect("no panic"), 200);
-        }
-        begin(BURST - SHARE - TURNS).await;
-        assert_eq!(greedy.0.load(Ordering::Relaxed), 0);
-        assert_eq!(gate.crowd.load(Ordering::Relaxed), 0);
-        assert_eq!(gate.turns.available_permits(), TURNS);
-    }
-
-    #[test]
-    fn streams_of_new_events_may_be_left_unread() {
-        let may_rest = |request: axum::http::request::Builder| {
-            let request = request.body(Body::empty()).expect("a request");
-            gate(9, 9).enter(Plain::of(&request).kind, &RequestCount::default()).may_rest()
-        };
-        for path in ["/key?watch", "/a/?prefix&watch&revision=2"] {
-            assert!(may_rest(Request::get(path)), "{path}");
-        }
-        assert!(may_rest(Request::post("/v3/watch")));
-        for path in ["/key", "/a/?list", "/-/status"] {
-            assert!(!may_rest(Request::get(path)), "{path}");
-        }
-        assert!(!may_rest(Request::post("/v3/maintenance/snapshot")));
-    }
-
-    #[tokio::test]
-    async fn head_is_answered_without_a_body_even_if_refused() {
-        for max_in_flight in [0, 1] {
-            let request = Request::head("/key").body(Body::empty()).expect("a request");
-            let answer = |_| -> BoxFuture<'_, Routed> {
-                Box::pin(async { ("a value".into_response(), "/{key}") })
-            };
-            let gate = gate(max_in_flight, 1);
-            let (response, _) = gate
-                .pass_plain(Plain::of(&request), &RequestCount::default(), request, answer)
-                .await;
-            assert_eq!(response.status().is_success(), max_in_flight == 1);
-            let length = response.headers()[CONTENT_LENGTH].to_str().expect("a number");
-            assert!(length.parse::<u64>().expect("a number") >= 7);
-            assert_eq!(response.body().size_hint().exact(), Some(0));
-        }
-    }
-}
+mod tests;

@@ -1,11 +1,19 @@
 //! Serves all client protocols on the client port: plain HTTP, etcd's gRPC and etcd's JSON gateway.
 //!
-//! Every request passes admission control in the [`gate`] before its protocol handles it. Before
-//! that, a plain HTTP request is checked against the rules for web pages, [`Access`]. The API knows
-//! the node only through its [`Handle`]. It owns no state of its own beyond limits on requests in
-//! flight.
+//! A request takes these steps before its protocol handles it:
+//!
+//! 1. A plain HTTP request is checked against the rules for web pages, [`Access`].
+//! 2. `admission` identifies its sender. Whatever the request takes from then on counts against that
+//!    client's share of the `budget`.
+//! 3. The [`gate`] gives it a place among the requests in flight.
+//!
+//! The API knows the node only through its [`Handle`]. It owns no state of its own beyond these
+//! limits.
 
+mod admission;
+mod audit;
 mod auth;
+mod budget;
 mod classify;
 pub mod etcd;
 pub mod gate;
@@ -14,6 +22,7 @@ mod http;
 mod json;
 mod read_ahead;
 mod reads;
+mod registry;
 mod restricted;
 mod slow;
 mod turn;
@@ -31,11 +40,13 @@ use slog::Logger;
 
 use crate::{
     api::{
+        admission::{Reception, Subject},
+        auth::{Credentials, Identities, Requester},
+        budget::Budget,
         classify::{Plain, kind_of_call},
         gate::{Gate, Permit},
         http::Passed,
         read_ahead::ReadAhead,
-        reads::Reads,
         slow::SlowLog,
     },
     metrics::{Metrics, Trace},
@@ -64,6 +75,13 @@ pub const BODY_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Minimum rate of a request body in bytes per second, applied after the idle timeout. It keeps a
 /// body that arrives byte by byte from holding its slot forever.
 const MIN_BODY_BYTES_PER_SECOND: u64 = 1 << 10;
+
+/// Time for a request of a stranger, in addition to the node's request timeout.
+pub const STRANGER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Error for a request that has exceeded that time.
+const STRANGER_TOO_LONG: &str =
+    "a request without a user may last only a few seconds; log in first";
 
 /// Header that tells nginx to pass a stream on without buffering. By default nginx holds back the
 /// events of a watch until its buffer is full (`proxy_buffering` in ngx_http_proxy_module).
@@ -98,6 +116,8 @@ pub struct Limits {
     pub body_memory_bytes: usize,
     /// Idle timeout of a request body, and the time during which no minimum rate applies to it.
     pub body_idle_timeout: Duration,
+    /// Time for a request of a stranger, in addition to the node's request timeout.
+    pub stranger_timeout: Duration,
     /// Maximum number of comparisons in a transaction, and of operations in each branch.
     pub max_txn_ops: usize,
     /// Rules for web pages that use the API.
@@ -123,6 +143,7 @@ impl Limits {
             quota_backend_bytes: 0,
             body_memory_bytes: BODY_MEMORY_BYTES,
             body_idle_timeout: BODY_IDLE_TIMEOUT,
+            stranger_timeout: STRANGER_TIMEOUT,
             max_txn_ops: etcd::MAX_TXN_OPS,
             access: Access::default(),
             authentication: Authentication::default(),
@@ -142,7 +163,8 @@ pub struct Api {
 }
 
 struct Protocols {
-    http: http::Api,
+    reception: Reception,
+    http: Arc<http::HttpState>,
     etcd: etcd::Calls,
     gateway: gateway::Gateway,
     slow: SlowLog,
@@ -152,20 +174,27 @@ impl Api {
     /// Returns the API of a node, within these limits.
     pub fn new(handle: Handle, limits: Limits, metrics: Metrics, logger: Logger) -> Self {
         let access = limits.access.clone();
-        let reads = Reads::new();
         let slow = SlowLog::new(limits.slow_request, metrics.clone(), logger.clone());
+        let budget = Budget::new(&limits);
+        let identities = Identities::new(handle.clone(), limits.authentication.clone());
+        let stranger_timeout = limits.stranger_timeout + handle.request_timeout();
+        // Services act for nobody until a request names its sender.
+        let nobody = Requester::new(None, budget.stranger(None, &RequestCount::default()));
+        let reception =
+            Reception::new(identities.clone(), budget, stranger_timeout, metrics.clone());
         let etcd = etcd::Calls::new(
-            handle.clone(),
+            identities.clone(),
+            nobody,
             limits.clone(),
-            reads.clone(),
             metrics.clone(),
             logger.clone(),
         );
         let http =
-            http::Api::new(handle, limits.clone(), reads, etcd.denials(), metrics.clone(), logger);
-        let gate = Gate::new(&limits, ReadAhead::new(http.bodies(), &limits), metrics);
-        let gateway = gateway::Gateway::new(etcd.clone(), http.bodies(), &limits);
-        Self { access, gate, protocols: Arc::new(Protocols { http, etcd, gateway, slow }) }
+            http::HttpState::new(identities, &limits, etcd.denials(), metrics.clone(), logger);
+        let gate = Gate::new(ReadAhead::new(&limits), metrics);
+        let gateway = gateway::Gateway::new(etcd.clone(), &limits);
+        let protocols = Arc::new(Protocols { reception, http, etcd, gateway, slow });
+        Self { access, gate, protocols }
     }
 
     /// Returns the same API for a listener with other rules for web pages.
@@ -187,8 +216,14 @@ pub struct Monitoring(Api);
 impl Service for Monitoring {
     type Held = Option<Permit>;
 
-    async fn answer(&self, request: Request, tally: &RequestCount) -> (Response, Option<Permit>) {
+    async fn answer(
+        &self,
+        mut request: Request,
+        tally: &RequestCount,
+    ) -> (Response, Option<Permit>) {
         let Self(Api { access, gate, protocols }) = self;
+        let admission = protocols.reception.stranger(request.extensions().get().copied(), tally);
+        request.extensions_mut().insert(admission);
         let refused = access.check(&request).err();
         let plain = Plain::of(&request);
         let answer = |request| -> BoxFuture<'_, Routed> {
@@ -206,11 +241,19 @@ impl Service for Monitoring {
 impl Service for Api {
     type Held = Option<Permit>;
 
-    async fn answer(&self, request: Request, tally: &RequestCount) -> (Response, Option<Permit>) {
+    async fn answer(
+        &self,
+        mut request: Request,
+        tally: &RequestCount,
+    ) -> (Response, Option<Permit>) {
         let Self { access, gate, protocols } = self;
+        let origin = request.extensions().get().copied();
         // Boxed, so that the large future of one protocol is not moved around with requests to the
         // others.
         if let Some(method) = etcd::Method::of(&request) {
+            let credentials = Credentials::of_call(request.headers(), request.extensions());
+            let admission = protocols.reception.admit(credentials, method.subject(), origin, tally);
+            request.extensions_mut().insert(admission.await);
             let answer = |request| -> BoxFuture<'_, Response> {
                 Box::pin(protocols.etcd.answer(method, request))
             };
@@ -225,6 +268,13 @@ impl Service for Api {
             Err(refusal) => (Some(refusal.into_response()), None),
         };
         let plain = Plain::of(&request);
+        let (credentials, subject) = match &answered {
+            Some(_) => (Credentials::None, Subject::Member),
+            None if plain.is_for_gateway => gateway::credentials(&request),
+            None => http::credentials(&protocols.http, &request),
+        };
+        let admission = protocols.reception.admit(credentials, subject, origin, tally);
+        request.extensions_mut().insert(admission.await);
         let answer = |request| -> BoxFuture<'_, Routed> {
             match answered {
                 Some(answer) => Box::pin(ready((answer, "none"))),

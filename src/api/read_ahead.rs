@@ -20,39 +20,36 @@ use axum::{
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
 use hyper::body::{Frame, SizeHint};
-use tokio::{
-    sync::OwnedSemaphorePermit,
-    time::{Instant, timeout},
-};
+use tokio::time::{Instant, timeout};
 
 use super::{
-    Limits, body_timeout,
-    http::{BodyReader, Refusal},
+    Limits,
+    admission::Admission,
+    body_timeout,
+    budget::{Reservation, Resource},
+    http::Refusal,
 };
 
 /// Maximum overhead of a request around its content, in bytes, over all protocols.
 const OVERHEAD_BYTES: u64 = 512 << 10;
 
-/// Reads bodies ahead. Clones share the memory limit.
+/// Reads bodies ahead.
 #[derive(Debug, Clone)]
 pub(super) struct ReadAhead {
-    /// Limits the memory, together with the memory of the bodies that this reader reads itself.
-    bodies: BodyReader,
     /// Maximum size of a body that is read ahead. The handler refuses larger ones.
     max_bytes: u64,
     idle_timeout: Duration,
 }
 
 /// Piece of a body, and its memory reservation until the piece is consumed.
-type Piece = (Result<Frame<Bytes>, axum::Error>, Option<OwnedSemaphorePermit>);
+type Piece = (Result<Frame<Bytes>, axum::Error>, Reservation);
 
 impl ReadAhead {
-    /// Returns a reader that counts its buffers against the memory of `bodies`.
-    pub(super) fn new(bodies: BodyReader, limits: &Limits) -> Self {
+    pub(super) fn new(limits: &Limits) -> Self {
         // The JSON gateway's Base64 takes four bytes for three.
         let encoded = limits.max_request_bytes.saturating_mul(4).div_ceil(3);
         let max_bytes = encoded.saturating_add(OVERHEAD_BYTES);
-        Self { bodies, max_bytes, idle_timeout: limits.body_idle_timeout }
+        Self { max_bytes, idle_timeout: limits.body_idle_timeout }
     }
 
     /// Reads the body of a request into memory and leaves it in the request. Stops reading a body
@@ -64,8 +61,10 @@ impl ReadAhead {
         if request.body().is_end_stream() {
             return Ok(());
         }
+        let client = Admission::of(request.extensions()).client().clone();
         let mut body = mem::take(request.body_mut());
-        let (mut pieces, mut received) = (VecDeque::new(), 0_usize);
+        let mut pieces = VecDeque::new();
+        let mut received = 0_usize;
         let begun = Instant::now();
         let rest = loop {
             if body.is_end_stream() {
@@ -83,7 +82,9 @@ impl ReadAhead {
                     let is_broken = frame.is_err();
                     let bytes = frame.as_ref().ok().and_then(Frame::data_ref).map_or(0, Bytes::len);
                     received += bytes;
-                    pieces.push_back((frame, self.bodies.reserve_bytes(bytes)?));
+                    let memory =
+                        client.reserve(Resource::HttpBodyBytes, bytes + size_of::<Piece>());
+                    pieces.push_back((frame, memory.map_err(|_| Refusal::no_body_memory())?));
                     if is_broken {
                         break None;
                     }
@@ -143,14 +144,16 @@ mod tests {
     use futures_util::{FutureExt as _, StreamExt as _, stream};
 
     use super::*;
+    use crate::api::budget::Budget;
 
     const PIECE: &[u8] = &[b'x'; 1000];
 
-    fn reader(memory_bytes: usize) -> ReadAhead {
-        let idle = Duration::from_millis(20);
-        let limits =
-            Limits { body_memory_bytes: memory_bytes, body_idle_timeout: idle, ..Limits::new(1) };
-        ReadAhead::new(BodyReader::new(memory_bytes, idle), &limits)
+    /// Returns a reader, and a function that makes the requests of one client.
+    fn reader(body_memory_bytes: usize) -> (ReadAhead, impl Fn(Body) -> Request) {
+        let body_idle_timeout = Duration::from_millis(20);
+        let limits = Limits { body_memory_bytes, body_idle_timeout, ..Limits::new(1) };
+        let client = Budget::new(&limits).client_at(1);
+        (ReadAhead::new(&limits), move |body| Admission::request(&client, Request::new(body)))
     }
 
     fn pieces(count: usize) -> impl stream::Stream<Item = io::Result<&'static [u8]>> {
@@ -159,39 +162,41 @@ mod tests {
 
     #[tokio::test]
     async fn a_body_that_was_read_ahead_is_unchanged_and_releases_its_memory() {
-        let reader = reader(4 << 10);
-        let mut request = Request::new(Body::from_stream(pieces(4)));
+        let (reader, request_of) = reader(5 << 10);
+        let mut request = request_of(Body::from_stream(pieces(4)));
         reader.read(&mut request).await.expect("there is memory");
         assert_eq!(request.body().size_hint().exact(), Some(4_000));
-        let mut other = Request::new(Body::from_stream(pieces(1)));
+        let mut other = request_of(Body::from_stream(pieces(1)));
         let refusal = reader.read(&mut other).await.expect_err("there is none left");
         assert_eq!(refusal.into_response().status().as_u16(), 429);
         let read = request.into_body().collect().now_or_never().expect("it is there");
         assert_eq!(read.expect("it is sound").to_bytes(), PIECE.repeat(4));
-        let mut again = Request::new(Body::from_stream(pieces(4)));
+        let mut again = request_of(Body::from_stream(pieces(4)));
         assert!(reader.read(&mut again).await.is_ok());
     }
 
     #[tokio::test]
     async fn an_incomplete_body_is_left_to_the_handler() {
-        let reader = reader(1 << 20);
+        let (reader, request_of) = reader(1 << 20);
         let broken = pieces(1).chain(stream::iter([Err(io::Error::other("reset"))]));
-        let mut request = Request::new(Body::from_stream(broken));
+        let mut request = request_of(Body::from_stream(broken));
         reader.read(&mut request).await.expect("there is memory");
         let mut body = request.into_body();
         assert!(body.frame().await.is_some_and(|frame| frame.is_ok()));
         assert!(body.frame().await.is_some_and(|frame| frame.is_err()));
 
         let silent = pieces(1).chain(stream::pending());
-        let mut request = Request::new(Body::from_stream(silent));
+        let mut request = request_of(Body::from_stream(silent));
         reader.read(&mut request).await.expect("there is memory");
-        let mut body = request.into_body();
+        body = request.into_body();
         assert!(body.frame().await.is_some_and(|frame| frame.is_ok()));
         assert!(!body.is_end_stream() && body.frame().now_or_never().is_none());
 
-        let mut huge = Request::new(Body::from(vec![0; 600 << 10]));
+        let mut huge = request_of(Body::from(vec![0; 600 << 10]));
         reader.read(&mut huge).await.expect("it is not read");
         assert_eq!(huge.body().size_hint().exact(), Some(600 << 10));
-        assert!(reader.bodies.reserve_bytes(1 << 20).is_ok(), "it takes no memory");
+        drop(body);
+        let client = Admission::of(huge.extensions()).client();
+        assert!(client.reserve(Resource::HttpBodyBytes, 1 << 20).is_ok(), "it takes no memory");
     }
 }

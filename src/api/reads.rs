@@ -4,6 +4,10 @@
 //! A read that finds no free slot or memory waits, however long: the reads before it end by
 //! themselves, or are aborted when their clients stop reading. The [gate](super::gate) limits how
 //! many may wait.
+//!
+//! A client first waits for its own share of a limit, and then for the limit of all. So its waiting
+//! reads do not queue in front of those of others. It gets only a part of what its slow reading can
+//! hold for long.
 
 use std::{sync::Arc, thread::available_parallelism, time::Duration};
 
@@ -45,24 +49,58 @@ const CLIENT_GRACE: Duration = Duration::from_millis(100);
 /// Memory for all large responses that are being sent, in KiB.
 const ANSWERS_KIB: usize = 1 << 20;
 
+/// Part of that memory which one client may hold, in KiB.
+const CLIENT_ANSWERS_KIB: usize = ANSWERS_KIB / 8 * 7;
+
 /// Maximum size in bytes of a response that is not counted against the memory for responses. The
 /// memory for small responses is bounded by the number of requests in flight.
 const SMALL_ANSWER_BYTES: usize = 64 << 10;
 
-/// Limits that all protocols share. Clones share their state.
-#[derive(Debug, Clone)]
+/// Limits on the reads of one client, over all protocols.
+#[derive(Debug)]
 pub(super) struct Reads {
-    scans: Arc<Semaphore>,
-    lines: Arc<Semaphore>,
-    disk: Arc<Semaphore>,
-    streams: Arc<Semaphore>,
+    scans: Limit,
+    lines: Limit,
+    disk: Limit,
+    streams: Limit,
     stream_reads: Arc<Semaphore>,
-    answers: Arc<Semaphore>,
+    answers: Limit,
+}
+
+/// Limit of all clients, and one client's share of it.
+#[derive(Debug)]
+struct Limit {
+    all: Arc<Semaphore>,
+    own: Arc<Semaphore>,
+    share: usize,
+}
+
+/// Permits of a [`Limit`].
+type Permits = [OwnedSemaphorePermit; 2];
+
+impl Limit {
+    fn new(total: usize, share: usize) -> Self {
+        Self { all: Arc::new(Semaphore::new(total)), own: Arc::new(Semaphore::new(share)), share }
+    }
+
+    fn for_another_client(&self) -> Self {
+        let own = Arc::new(Semaphore::new(self.share));
+        Self { all: Arc::clone(&self.all), own, share: self.share }
+    }
+
+    async fn acquire(&self, permits: u32) -> Permits {
+        [acquire(&self.own, permits).await, acquire(&self.all, permits).await]
+    }
+
+    fn try_acquire(&self, permits: u32) -> Option<Permits> {
+        let take = |from: &Arc<Semaphore>| Arc::clone(from).try_acquire_many_owned(permits).ok();
+        Some([take(&self.own)?, take(&self.all)?])
+    }
 }
 
 /// Permit for a slow read. Dropping it releases the permit.
 #[derive(Debug)]
-pub(super) struct ReadSlot(#[expect(dead_code, reason = "held for its drop")] OwnedSemaphorePermit);
+pub(super) struct ReadSlot(#[expect(dead_code, reason = "held for its drop")] Permits);
 
 impl ReadSlot {
     /// Runs a read on a blocking thread. Returns `None` if the runtime stops, because it then drops
@@ -92,7 +130,7 @@ pub(super) fn stop_node(handle: &Handle, logger: &Logger, fatal: Fatal) {
 /// Permit to stream a response from a thread of its own. Dropping it releases the permit.
 #[derive(Debug)]
 pub(super) struct StreamSlot {
-    _thread: OwnedSemaphorePermit,
+    _thread: Permits,
     /// Permit to read, `None` while other streams read instead.
     turn: Option<OwnedSemaphorePermit>,
     turns: Arc<Semaphore>,
@@ -121,7 +159,7 @@ impl StreamSlot {
 
 /// Reservation of memory for a large response. It is released once the response has been sent.
 #[derive(Debug, Clone)]
-pub(super) struct AnswerMemory(Arc<OwnedSemaphorePermit>);
+pub(super) struct AnswerMemory(Arc<Permits>);
 
 /// Thread on which to run a read.
 #[derive(Debug)]
@@ -140,39 +178,52 @@ pub(super) enum ReadThread {
 pub(super) struct NoRoom;
 
 impl Reads {
+    /// Returns new limits, with the share of a first client.
     pub(super) fn new() -> Self {
         Self {
-            scans: Arc::new(Semaphore::new(max_scans())),
-            lines: Arc::new(Semaphore::new(MAX_LINE_SCANS)),
-            disk: Arc::new(Semaphore::new(MAX_DISK_READS)),
-            streams: Arc::new(Semaphore::new(MAX_STREAMS)),
+            scans: Limit::new(max_scans(), max_scans()),
+            lines: Limit::new(MAX_LINE_SCANS, MAX_LINE_SCANS),
+            disk: Limit::new(MAX_DISK_READS, MAX_DISK_READS),
+            streams: Limit::new(MAX_STREAMS, MAX_STREAMS / 8 * 7),
             stream_reads: Arc::new(Semaphore::new(MAX_STREAM_READS)),
-            answers: Arc::new(Semaphore::new(ANSWERS_KIB)),
+            answers: Limit::new(ANSWERS_KIB, CLIENT_ANSWERS_KIB),
+        }
+    }
+
+    /// Returns the same limits with a share of their own.
+    pub(super) fn for_another_client(&self) -> Self {
+        Self {
+            scans: self.scans.for_another_client(),
+            lines: self.lines.for_another_client(),
+            disk: self.disk.for_another_client(),
+            streams: self.streams.for_another_client(),
+            stream_reads: Arc::clone(&self.stream_reads),
+            answers: self.answers.for_another_client(),
         }
     }
 
     /// Waits for a slot to read many keys.
     pub(super) async fn scan_slot(&self) -> ReadSlot {
-        ReadSlot(acquire(&self.scans, 1).await)
+        ReadSlot(self.scans.acquire(1).await)
     }
 
     /// Waits for a slot, as [`Reads::scan_slot`] does, to find the first waiter in the queue of a
     /// lock or an election.
     pub(super) async fn line_slot(&self) -> ReadSlot {
-        ReadSlot(acquire(&self.lines, 1).await)
+        ReadSlot(self.lines.acquire(1).await)
     }
 
     /// Waits for a slot, as [`Reads::scan_slot`] does, to read a single key from disk
     /// ([`ReadThread::OnDisk`]).
     pub(super) async fn disk_slot(&self) -> ReadSlot {
-        ReadSlot(acquire(&self.disk, 1).await)
+        ReadSlot(self.disk.acquire(1).await)
     }
 
     /// Waits for a slot, as [`Reads::scan_slot`] does, to stream a response as fast as the client
     /// takes it.
     pub(super) async fn stream_slot(&self) -> StreamSlot {
         give_turn_back();
-        let _thread = acquire(&self.streams, 1).await;
+        let _thread = self.streams.acquire(1).await;
         let turn = Some(acquire(&self.stream_reads, 1).await);
         StreamSlot { _thread, turn, turns: Arc::clone(&self.stream_reads) }
     }
@@ -183,8 +234,8 @@ impl Reads {
         if bytes <= SMALL_ANSWER_BYTES {
             return Ok(None);
         }
-        let memory = Arc::clone(&self.answers).try_acquire_many_owned(kibibytes(bytes));
-        memory.map(|memory| Some(AnswerMemory(Arc::new(memory)))).map_err(|_| NoRoom)
+        let memory = self.answers.try_acquire(kibibytes(bytes));
+        memory.map(|memory| Some(AnswerMemory(Arc::new(memory)))).ok_or(NoRoom)
     }
 
     /// Reserves memory as [`Reads::memory`] does, but reuses the memory that was reserved before
@@ -194,7 +245,8 @@ impl Reads {
         taken: Option<AnswerMemory>,
         bytes: usize,
     ) -> Result<Option<AnswerMemory>, NoRoom> {
-        let has_enough = |taken: &AnswerMemory| kibibytes(bytes) as usize <= taken.0.num_permits();
+        let has_enough =
+            |taken: &AnswerMemory| kibibytes(bytes) as usize <= taken.0[0].num_permits();
         match taken.filter(has_enough) {
             Some(taken) if bytes > SMALL_ANSWER_BYTES => Ok(Some(taken)),
             _ => self.memory(bytes),
@@ -209,7 +261,7 @@ impl Reads {
             return memory;
         }
         give_turn_back();
-        AnswerMemory(Arc::new(acquire(&self.answers, kibibytes(bytes)).await))
+        AnswerMemory(Arc::new(self.answers.acquire(kibibytes(bytes)).await))
     }
 
     /// Returns where to read the newest value of a key. `stored_bytes` returns the size of the
@@ -225,7 +277,7 @@ impl Reads {
         if is_on_disk {
             return Ok(ReadThread::OnDisk);
         }
-        if self.answers.available_permits() == ANSWERS_KIB {
+        if self.answers.all.available_permits() == ANSWERS_KIB {
             return Ok(ReadThread::Here);
         }
         let bytes = stored_bytes()?;
@@ -259,10 +311,10 @@ async fn acquire(semaphore: &Arc<Semaphore>, permits: u32) -> OwnedSemaphorePerm
     acquired.expect("the semaphore is never closed")
 }
 
-/// Returns the number of permits for a response of `bytes` bytes. A response larger than the whole
-/// memory takes all permits.
+/// Returns the number of permits for a response of `bytes` bytes. A response larger than a client's
+/// share takes all of that.
 fn kibibytes(bytes: usize) -> u32 {
-    bytes.div_ceil(1 << 10).min(ANSWERS_KIB) as u32
+    bytes.div_ceil(1 << 10).min(CLIENT_ANSWERS_KIB) as u32
 }
 
 #[cfg(test)]
@@ -278,7 +330,7 @@ mod tests {
         for _ in 0..max_scans() {
             slots.push(reads.scan_slot().await);
         }
-        let next = reads.clone();
+        let next = reads.for_another_client();
         let mut next = Box::pin(next.scan_slot());
         assert!(poll!(&mut next).is_pending());
         assert!(reads.line_slot().now_or_never().is_some(), "lines have slots of their own");
@@ -291,12 +343,12 @@ mod tests {
         let reads = Reads::new();
         let unasked = || Err("it is not to be asked");
         assert!(matches!(reads.place(true, unasked).await, Ok(ReadThread::OnDisk)));
-        let _scans = acquire(&reads.scans, max_scans() as u32).await;
+        let _scans = reads.scans.acquire(max_scans() as u32).await;
         let mut slots = Vec::new();
         for _ in 0..MAX_DISK_READS {
-            slots.push(reads.disk_slot().now_or_never().expect("a slot"));
+            slots.push(reads.disk_slot().await);
         }
-        assert!(reads.disk_slot().now_or_never().is_none());
+        assert_eq!(reads.disk.all.available_permits(), 0);
     }
 
     #[tokio::test]
@@ -311,7 +363,7 @@ mod tests {
         let Ok(ReadThread::Aside(Some(memory))) = reads.place(false, large).await else {
             panic!("a large one is read aside");
         };
-        let rest = reads.memory((ANSWERS_KIB - (1 << 10) - 65) << 10).expect("what is left");
+        let rest = reads.memory((CLIENT_ANSWERS_KIB - (1 << 10) - 65) << 10).expect("what is left");
         let mut waits = Box::pin(reads.place(false, large));
         assert!(poll!(&mut waits).is_pending(), "there is no memory");
         drop(rest);
@@ -319,7 +371,7 @@ mod tests {
             poll!(&mut waits),
             std::task::Poll::Ready(Ok(ReadThread::Aside(Some(_))))
         ));
-        let rest = reads.memory((ANSWERS_KIB - (1 << 10) - 65) << 10).expect("what is left");
+        let rest = reads.memory((CLIENT_ANSWERS_KIB - (1 << 10) - 65) << 10).expect("what is left");
         // The value has grown meanwhile, shrunk, or kept its size.
         let after = |bytes| reads.memory_after(Some(memory.clone()), bytes);
         assert_eq!(after(1 << 20).err(), Some(NoRoom));
@@ -345,6 +397,24 @@ mod tests {
         assert!(matches!(reads.memory(large), Ok(Some(_))));
         drop(later);
         assert!(matches!(reads.memory_in_time(large, soon).await, Ok(Some(_))));
+    }
+
+    #[tokio::test]
+    async fn one_client_leaves_memory_and_turns_for_another() {
+        let greedy = Reads::new();
+        let modest = greedy.for_another_client();
+        let _all = greedy.memory(ANSWERS_KIB << 10).expect("nothing is taken");
+        let mut waiting = Box::pin(greedy.memory_later(1 << 20));
+        assert!(poll!(&mut waiting).is_pending());
+        assert!(matches!(modest.memory(64 << 20), Ok(Some(_))));
+
+        let scans = greedy.scans.acquire(max_scans() as u32).await;
+        let mut queued = Vec::from_iter((0..99).map(|_| Box::pin(greedy.scan_slot())));
+        assert!(queued.iter_mut().all(|scan| scan.now_or_never().is_none()));
+        let mut last = Box::pin(modest.scan_slot());
+        assert!(poll!(&mut last).is_pending());
+        drop(scans);
+        assert!(poll!(&mut last).is_ready());
     }
 
     #[tokio::test]

@@ -54,7 +54,7 @@ impl<E: Engine> View<E> {
     }
 
     /// Returns the users and roles, which are newer than the data only for a moment.
-    pub fn auth(&self) -> &SharedAuth {
+    pub fn auth(&self) -> &Arc<SharedAuth> {
         &self.auth
     }
 

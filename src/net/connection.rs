@@ -5,10 +5,14 @@
 //! over HTTP/1 the whole connection.
 
 use std::{
+    any::Any,
     collections::BTreeSet,
     mem,
     pin::Pin,
-    sync::{Arc, atomic::AtomicUsize},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicUsize, Ordering},
+    },
     task::{Context, Poll, ready},
     time::Duration,
 };
@@ -91,9 +95,42 @@ impl Service for Router {
     }
 }
 
-/// Number of requests of one connection in flight, as counted by the service. Clones share it.
-#[derive(Debug, Clone, Default)]
-pub struct RequestCount(pub Arc<AtomicUsize>);
+/// Counts of one connection, which the service keeps.
+#[derive(Debug, Default)]
+pub struct RequestCount {
+    /// Number of requests in flight that count towards the connection's share.
+    pub in_flight: Arc<AtomicUsize>,
+    /// Number of requests that do not protect the connection from making room for another.
+    expendable: Arc<AtomicUsize>,
+    state: OnceLock<Box<dyn Any + Send + Sync>>,
+}
+
+impl RequestCount {
+    /// Returns further state of the service, which is created at its first use.
+    ///
+    /// # Panics
+    /// When the service asks for two different types.
+    pub fn state<T: Default + Send + Sync + 'static>(&self) -> &T {
+        let state = self.state.get_or_init(|| Box::<T>::default());
+        state.downcast_ref().expect("a service has one type of state")
+    }
+
+    /// Lets the connection count as idle in spite of one request, until the result is dropped.
+    pub fn expendable(&self) -> Expendable {
+        self.expendable.fetch_add(1, Ordering::Relaxed);
+        Expendable(Arc::clone(&self.expendable))
+    }
+}
+
+/// Guard of a request whose connection may be closed to make room for another.
+#[derive(Debug)]
+pub struct Expendable(Arc<AtomicUsize>);
+
+impl Drop for Expendable {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
 
 /// State of one connection.
 pub(crate) struct Connection {
@@ -130,7 +167,9 @@ impl Connection {
         closing: CancellationToken,
         arrivals: Arrivals,
     ) -> Arc<Self> {
-        let (tally, opening, deliveries) = Default::default();
+        let tally = RequestCount { expendable: slot.expendable(), ..RequestCount::default() };
+        let opening = HeadProgress::default();
+        let deliveries = Mutex::default();
         Arc::new(Self { slot, tally, time_limit, closing, arrivals, opening, deliveries })
     }
 
@@ -140,6 +179,10 @@ impl Connection {
 
     pub(crate) fn arrivals(&self) -> &Arrivals {
         &self.arrivals
+    }
+
+    pub(crate) fn tally(&self) -> &RequestCount {
+        &self.tally
     }
 
     pub(crate) fn opening(&self) -> &HeadProgress {

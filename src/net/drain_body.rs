@@ -103,8 +103,11 @@ impl Drop for RequestBody {
         }
         if let Some(body) = self.body.take() {
             let under_way = UnderWay::begin(&self.connection);
+            // The answer is on its way, so the rest of the body must not keep others out.
+            let expendable = self.connection.tally().expendable();
             let closing = self.connection.closing().clone();
             self.connection.arrivals().add(async move {
+                let _expendable = expendable;
                 // Longer or slower bodies are cut off.
                 tokio::select! {
                     _ = timeout(MOST_TIME, throw_away(body)) => {}

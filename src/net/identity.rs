@@ -10,6 +10,8 @@ pub struct Origin(pub SocketAddr);
 /// of plain connections have none.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TlsIdentity {
+    /// Whether the client has shown a verified certificate.
+    pub has_certificate: bool,
     /// Common name in the subject of the client's verified certificate; it may be empty. `None` if
     /// the client showed no certificate, or if certificates do not name users here
     /// (`--client-cert-auth` is off).

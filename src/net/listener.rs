@@ -35,7 +35,7 @@ use crate::{config::Side, error::Fatal};
 
 pub use super::{
     bind::{Sockets, Unbound, bind, bind_peers, bind_when_named, try_bind},
-    connection::{Held, RequestCount, Service},
+    connection::{Expendable, Held, RequestCount, Service},
     stream_resets::Reports,
 };
 
@@ -274,12 +274,22 @@ impl<S: Service> Server<S> {
 
     async fn accept(&self, listener: &AsyncSockets) {
         let complaints = Throttle::new(LOG_INTERVAL);
+        let mut next = None;
         loop {
-            match listener.accept().await {
-                Ok(connected) => {
-                    let slot = self.slots.take().await;
-                    self.connections.spawn(self.connection(connected, slot));
-                }
+            let accepted = match next.take() {
+                Some(accepted) => accepted,
+                None => listener.accept().await,
+            };
+            match accepted {
+                Ok(connected) => tokio::select! {
+                    biased;
+                    slot = self.slots.take(connected.from.ip()) => {
+                        self.connections.spawn(self.connection(connected, slot));
+                    }
+                    // The waiting connection is closed, because room may be made for the one behind
+                    // it, which may come from another address.
+                    later = self.slots.stalled().then(|()| listener.accept()) => next = Some(later),
+                },
                 Err(error) if belongs_to_the_peer(&error) => {}
                 Err(error) => {
                     if complaints.pass() {

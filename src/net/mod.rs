@@ -21,10 +21,12 @@
 //! | `stream_resets` | counts and logs the HTTP/2 streams that this side resets |
 //! | `explain_refusals` | adds a reason to the errors that hyper sends by itself |
 //! | `upgrade` | continues a connection with another protocol after HTTP |
+//! | `address_group` | address by which a client counts against limits |
 //! | `throttle` | rate limit for log messages |
 //! | `tls` | handshakes, certificates and their verification |
 //! | `identity` | address of a client, and the identity that it has proved with its TLS certificate |
 
+pub mod address_group;
 pub mod authority_fix;
 pub mod bind;
 pub mod body_guard;

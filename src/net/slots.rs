@@ -4,12 +4,16 @@
 //! taken, a new connection gets the slot of the one that has been idle for longest. Clients that
 //! hold connections without using them cannot keep others out. New connections wait only while
 //! every connection has a request in progress, or is so new that it may be about to send one.
+//!
+//! Busy connections cannot keep others out either, if they come from one address: an address with
+//! more than a quarter of the slots gives one up for an address that has fewer.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, HashMap},
+    net::IpAddr,
     sync::{
         Arc,
-        atomic::{AtomicU64, AtomicUsize, Ordering},
+        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
     },
     time::Duration,
 };
@@ -17,8 +21,10 @@ use std::{
 use parking_lot::Mutex;
 use tokio::{
     sync::{Notify, OwnedSemaphorePermit, Semaphore},
-    time::{Instant, timeout},
+    time::{Instant, sleep, timeout},
 };
+
+use super::address_group::address_group;
 
 /// Minimum idle time before a connection has to make room.
 const GRACE: Duration = Duration::from_secs(1);
@@ -35,6 +41,10 @@ pub(crate) struct Slots {
 #[derive(Debug)]
 struct SlotTable {
     places: Arc<Semaphore>,
+    /// Number of slots that an address can keep whoever else asks.
+    fair_share: usize,
+    /// Time when the last slot was taken, in nanoseconds since the start.
+    last_taken: AtomicU64,
     grace: Duration,
     start: Instant,
     // A lock because each connection has its own task. Held for one insertion or removal, or to
@@ -47,6 +57,8 @@ struct SlotTable {
 #[derive(Debug, Default)]
 struct Connections {
     by_turn: BTreeMap<Turn, Arc<SlotState>>,
+    /// Connections by their address and their id, without those that were evicted.
+    by_address: HashMap<IpAddr, BTreeMap<u64, Arc<SlotState>>>,
     last_id: u64,
 }
 
@@ -58,6 +70,7 @@ type Turn = (u64, u64);
 pub(crate) struct Slot {
     shared: Arc<SlotTable>,
     id: u64,
+    address: IpAddr,
     slot_state: Arc<SlotState>,
     _place: OwnedSemaphorePermit,
 }
@@ -65,6 +78,10 @@ pub(crate) struct Slot {
 #[derive(Debug, Default)]
 struct SlotState {
     requests: AtomicUsize,
+    /// Number of the requests in spite of which the connection counts as idle.
+    expendable: Arc<AtomicUsize>,
+    /// Whether the connection has to close even if it is busy.
+    is_evicted: AtomicBool,
     /// Time when the last request ended, or when the connection was accepted, in nanoseconds since
     /// the start.
     last_end: AtomicU64,
@@ -82,6 +99,8 @@ impl Slots {
         Self {
             shared: Arc::new(SlotTable {
                 places: Arc::new(Semaphore::new(count)),
+                fair_share: count / 4,
+                last_taken: AtomicU64::new(0),
                 grace,
                 start: Instant::now(),
                 connections: Mutex::default(),
@@ -90,28 +109,44 @@ impl Slots {
     }
 
     /// Takes a slot for a connection that was already accepted. Waits until one is free.
-    pub(crate) async fn take(&self) -> Slot {
+    pub(crate) async fn take(&self, from: IpAddr) -> Slot {
+        let address = address_group(from);
         loop {
             let places = Arc::clone(&self.shared.places);
             if let Ok(place) = Arc::clone(&places).try_acquire_owned() {
-                return self.slot(place);
+                return self.slot(place, address);
             }
-            let time_limit = self.shared.push_out();
+            let time_limit = match self.shared.push_out() {
+                Ok(()) => LEAVE_TIME,
+                Err(_) if self.shared.evict_for(address) => LEAVE_TIME,
+                Err(until_next_is_due) => until_next_is_due,
+            };
             if let Ok(place) = timeout(time_limit, places.acquire_owned()).await {
-                return self.slot(place.expect("the semaphore is never closed"));
+                return self.slot(place.expect("the semaphore is never closed"), address);
             }
         }
     }
 
-    fn slot(&self, place: OwnedSemaphorePermit) -> Slot {
+    /// Returns once no slot was taken for so long that any idle connection would have made room.
+    pub(crate) async fn stalled(&self) {
+        let since = self.shared.now() - self.shared.last_taken.load(Ordering::Relaxed);
+        sleep((2 * self.shared.grace).saturating_sub(Duration::from_nanos(since))).await;
+    }
+
+    fn slot(&self, place: OwnedSemaphorePermit, address: IpAddr) -> Slot {
         let slot_state = Arc::new(SlotState::default());
-        slot_state.last_end.store(self.shared.now(), Ordering::Relaxed);
+        let now = self.shared.now();
+        slot_state.last_end.store(now, Ordering::Relaxed);
+        self.shared.last_taken.store(now, Ordering::Relaxed);
         let id = {
             let mut connections = self.shared.connections.lock();
             connections.last_id += 1;
-            connections.last_id
+            let id = connections.last_id;
+            connections.by_address.entry(address).or_default().insert(id, Arc::clone(&slot_state));
+            id
         };
-        let slot = Slot { shared: Arc::clone(&self.shared), id, slot_state, _place: place };
+        let slot =
+            Slot { shared: Arc::clone(&self.shared), id, address, slot_state, _place: place };
         slot.queue();
         slot
     }
@@ -124,8 +159,8 @@ impl SlotTable {
     }
 
     /// Tells the connection that has been idle for longest to close, if it was idle long enough.
-    /// Returns the time after which to try again.
-    fn push_out(&self) -> Duration {
+    /// Otherwise returns the time after which to try again.
+    fn push_out(&self) -> Result<(), Duration> {
         let now = self.now();
         let grace = u64::try_from(self.grace.as_nanos()).unwrap_or(u64::MAX);
         let mut connections = self.connections.lock();
@@ -133,17 +168,30 @@ impl SlotTable {
             let (turn, id) = *first.key();
             let due = turn.saturating_add(grace);
             if due > now {
-                return Duration::from_nanos(due - now);
+                return Err(Duration::from_nanos(due - now));
             }
             let slot_state = first.remove();
             let since = slot_state.idle_since().unwrap_or(now);
             if since == turn {
                 slot_state.push.notify_one();
-                return LEAVE_TIME;
+                return Ok(());
             }
             connections.insert((since, id), slot_state);
         }
-        self.grace
+        Err(self.grace)
+    }
+
+    /// Tells the newest connection of the address with the most to close, if that address has more
+    /// than its share, and still no fewer than `address` afterwards. Returns whether it did.
+    fn evict_for(&self, address: IpAddr) -> bool {
+        let mut connections = self.connections.lock();
+        let own = connections.by_address.get(&address).map_or(0, BTreeMap::len);
+        let most = connections.by_address.values_mut().max_by_key(|slots| slots.len());
+        let crowding = most.filter(|slots| slots.len() > self.fair_share.max(own + 1));
+        let Some((_, newest)) = crowding.and_then(BTreeMap::pop_last) else { return false };
+        newest.is_evicted.store(true, Ordering::Release);
+        newest.push.notify_one();
+        true
     }
 }
 
@@ -157,7 +205,8 @@ impl Connections {
 impl SlotState {
     /// Returns the start of the idle time, or `None` while there is a request.
     fn idle_since(&self) -> Option<u64> {
-        let is_idle = self.requests.load(Ordering::Acquire) == 0;
+        let is_idle =
+            self.requests.load(Ordering::Acquire) <= self.expendable.load(Ordering::Relaxed);
         is_idle.then(|| self.last_end.load(Ordering::Relaxed))
     }
 }
@@ -173,6 +222,11 @@ impl Slot {
         self.slot_state.requests.load(Ordering::Relaxed)
     }
 
+    /// Returns the counter of the requests in spite of which the connection counts as idle.
+    pub(crate) fn expendable(&self) -> Arc<AtomicUsize> {
+        Arc::clone(&self.slot_state.expendable)
+    }
+
     /// Records the end of a request, after its answer was sent.
     pub(crate) fn end(&self) {
         self.slot_state.last_end.store(self.shared.now(), Ordering::Relaxed);
@@ -185,7 +239,8 @@ impl Slot {
         loop {
             self.slot_state.push.notified().await;
             let told_by = self.slot_state.turn.load(Ordering::Relaxed);
-            if self.slot_state.idle_since() == Some(told_by) {
+            let is_evicted = self.slot_state.is_evicted.load(Ordering::Acquire);
+            if is_evicted || self.slot_state.idle_since() == Some(told_by) {
                 return;
             }
             self.queue();
@@ -204,17 +259,22 @@ impl Drop for Slot {
         let mut connections = self.shared.connections.lock();
         let turn = self.slot_state.turn.load(Ordering::Relaxed);
         connections.by_turn.remove(&(turn, self.id));
+        if let Some(slots) = connections.by_address.get_mut(&self.address) {
+            slots.remove(&self.id);
+            if slots.is_empty() {
+                connections.by_address.remove(&self.address);
+            }
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::pin::pin;
-
-    use tokio::time::sleep;
+    use std::{net::Ipv4Addr, pin::pin};
 
     use super::*;
 
+    const HERE: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
     const SOON: Duration = Duration::from_millis(20);
     const SHORT: Duration = Duration::from_millis(1);
 
@@ -225,11 +285,12 @@ mod tests {
     #[tokio::test]
     async fn the_longest_idle_connection_is_closed_for_a_new_one() {
         let slots = Slots::with_grace(3, SHORT);
-        let (first, second, third) = (slots.take().await, slots.take().await, slots.take().await);
+        let (first, second, third) =
+            (slots.take(HERE).await, slots.take(HERE).await, slots.take(HERE).await);
         first.begin();
         first.end();
         third.begin();
-        let mut newcomer = pin!(slots.take());
+        let mut newcomer = pin!(slots.take(HERE));
         assert!(timeout(SOON, newcomer.as_mut()).await.is_err(), "none is free yet");
         assert!(is_pushed_out(&second).await);
         assert!(!is_pushed_out(&third).await);
@@ -242,10 +303,10 @@ mod tests {
     #[tokio::test]
     async fn a_connection_with_a_request_stays_until_that_has_ended() {
         let slots = Slots::with_grace(1, SHORT);
-        let only = slots.take().await;
+        let only = slots.take(HERE).await;
         only.begin();
         only.begin();
-        let mut newcomer = pin!(slots.take());
+        let mut newcomer = pin!(slots.take(HERE));
         assert!(timeout(SOON, newcomer.as_mut()).await.is_err());
         only.end();
         assert!(timeout(SOON, newcomer.as_mut()).await.is_err());
@@ -261,23 +322,51 @@ mod tests {
     #[tokio::test]
     async fn a_connection_that_is_busy_again_is_closed_once_it_is_idle() {
         let slots = Slots::with_grace(1, SHORT);
-        let only = slots.take().await;
-        let mut newcomer = pin!(slots.take());
+        let only = slots.take(HERE).await;
+        let mut newcomer = pin!(slots.take(HERE));
         assert!(timeout(SOON, newcomer.as_mut()).await.is_err());
         only.begin();
         assert!(slots.shared.connections.lock().by_turn.is_empty(), "it was told");
         assert!(!is_pushed_out(&only).await);
         only.end();
         sleep(2 * SHORT).await;
-        slots.shared.push_out();
+        assert_eq!(slots.shared.push_out(), Ok(()));
+        assert!(is_pushed_out(&only).await);
+    }
+
+    #[tokio::test]
+    async fn busy_connections_of_one_address_make_room_for_another_address_only() {
+        let slots = Slots::with_grace(2, SHORT);
+        let first = slots.take(HERE).await;
+        let second = slots.take(HERE).await;
+        first.begin();
+        second.begin();
+        assert!(timeout(SOON, slots.take(HERE)).await.is_err());
+        assert!(!is_pushed_out(&second).await);
+        let mut other = pin!(slots.take(IpAddr::from([127, 0, 0, 2])));
+        assert!(timeout(SOON, other.as_mut()).await.is_err());
+        assert!(is_pushed_out(&second).await && !is_pushed_out(&first).await);
+        drop((second, first));
+        drop(other.await);
+        assert!(slots.shared.connections.lock().by_address.is_empty());
+    }
+
+    #[tokio::test]
+    async fn an_expendable_request_does_not_protect_its_connection() {
+        let slots = Slots::with_grace(1, SHORT);
+        let only = slots.take(HERE).await;
+        only.begin();
+        only.expendable().fetch_add(1, Ordering::Relaxed);
+        sleep(2 * SHORT).await;
+        assert!(timeout(SOON, slots.take(HERE)).await.is_err());
         assert!(is_pushed_out(&only).await);
     }
 
     #[tokio::test]
     async fn a_new_connection_is_not_closed_during_its_grace_period() {
         let slots = Slots::with_grace(1, Duration::from_secs(3600));
-        let only = slots.take().await;
-        let mut newcomer = pin!(slots.take());
+        let only = slots.take(HERE).await;
+        let mut newcomer = pin!(slots.take(HERE));
         assert!(timeout(SOON, newcomer.as_mut()).await.is_err());
         assert!(!is_pushed_out(&only).await);
         drop(only);

@@ -3,8 +3,9 @@
 
 use std::sync::Arc;
 
-use futures_util::future::BoxFuture;
+use futures_util::{FutureExt as _, future::BoxFuture};
 use parking_lot::Mutex;
+use tokio::time::{Instant, timeout_at};
 
 type Cell = Arc<Mutex<Option<BoxFuture<'static, ()>>>>;
 
@@ -19,6 +20,12 @@ impl Takeover {
     /// Creates a takeover by this future.
     pub fn new(future: impl Future<Output = ()> + Send + 'static) -> Self {
         Self(Arc::new(Mutex::new(Some(Box::pin(future)))))
+    }
+
+    /// Ends the future, and with it the connection, at this time.
+    pub fn end_at(&self, deadline: Instant) {
+        let mut cell = self.0.lock();
+        *cell = cell.take().map(|future| timeout_at(deadline, future).map(drop).boxed());
     }
 }
 

@@ -185,6 +185,7 @@ impl ApplyThread {
     /// Applies at least one of the entries. Returns how many it applied.
     fn apply_batch(&mut self, entries: &[Entry]) -> Result<usize, Fatal> {
         let begun = Instant::now();
+        let former_auth_revision = self.machine.view().auth().stamp();
         let apply = || self.machine.apply_for(self.watch_feed.wants_previous(), entries);
         let mut batch = self.parts.metrics.activity.applying.time(apply)?;
         let applied = batch.entries.len().max(1);
@@ -198,6 +199,9 @@ impl ApplyThread {
         // Before any answer that follows from the batch.
         let auth_revision = self.machine.view().auth().stamp();
         self.parts.tokens.apply(std::mem::take(&mut batch.tokens), auth_revision);
+        if auth_revision != former_auth_revision || batch.members.is_some() {
+            self.parts.handle.publish_users(&self.machine);
+        }
         self.report_relocation();
         self.leases.applied(batch.position.index, &batch.changes.leases);
         // Before anyone learns that the batch is applied.
@@ -286,6 +290,8 @@ impl ApplyThread {
         self.parts.tokens.clear();
         {
             let mut databases = self.databases.write();
+            // Under the lock, so that nobody finds the new users with the old data or the reverse.
+            self.parts.handle.publish_users(&machine);
             databases.state = engine;
             databases.view = machine.view();
         }

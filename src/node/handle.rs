@@ -22,7 +22,7 @@ use crate::{
     check::Report,
     config::EtcdMember,
     error::{Fatal, Rejected},
-    machine::{self, View, command},
+    machine::{self, SharedAuth, View, command},
     metrics::{LeaderWait, NodeStatus, PeerStatus},
     proto::{Caller, Command, Identity, Members, Outcome, RequestId, command::Op, forward_request},
     replica::{self, Answer, Event, Role},
@@ -50,6 +50,8 @@ pub(super) struct NodeState {
     /// Whether the node was started to join an existing cluster.
     pub joins: bool,
     pub phase: watch::Sender<Phase>,
+    /// Users and roles of the present state; `None` before the first.
+    pub users: watch::Sender<Option<Arc<SharedAuth>>>,
     pub closing: StreamShutdown,
     /// Time at which this member last lost its leader, or started.
     pub leader_lost: watch::Sender<Instant>,

@@ -99,7 +99,8 @@ pub use start::{
         found_restored,
     },
 };
-pub use watch::control::{WatchControl, WatchNotices};
+pub use users::Enforcement;
+pub use watch::control::{MAX_WATCH_STREAMS, WatchControl, WatchNotices};
 
 use closing::StreamShutdown;
 use data_dir::DataDir;
@@ -192,6 +193,7 @@ impl Node {
                 started: Instant::now(),
                 joins: config.join,
                 phase: observed::Sender::new(forming),
+                users: observed::Sender::new(None),
                 closing: StreamShutdown::default(),
                 leader_lost: observed::Sender::new(tokio::time::Instant::now()),
                 fatal: fatal_sender,

@@ -52,6 +52,7 @@ impl Parts {
         let directory = self.directory(identity, &recovered, &machine);
         self.lifecycle.ask(|lifecycle| inbox.suspend(lifecycle.doubt()));
         let (databases, applied) = self.databases(&machine);
+        self.handle.publish_users(&machine);
         let (newest, leases, nonce) = (Newest::default(), LeaseFeed::default(), rand::random());
         let (lease_sender, lease_questions) = tokio::sync::mpsc::channel(lease::MAX_WAITING);
         let ((persist, persist_tasks), (apply, apply_tasks)) = (mpsc::channel(), mpsc::channel());

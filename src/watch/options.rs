@@ -72,7 +72,7 @@ impl Default for Options {
             reads: 2,
             recent_bytes: 4 << 20,
             stream_watches: 100_000,
-            total_watches: 500_000,
+            total_watches: 625_000,
             total_key_bytes: 256 << 20,
             // With one tick per second, these are etcd's ten minutes.
             progress_ticks: 600,

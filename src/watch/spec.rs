@@ -36,7 +36,7 @@ impl Spec {
     }
 
     /// Returns the bytes of keys that the watch keeps in memory.
-    pub(super) fn bytes(&self) -> usize {
+    pub fn bytes(&self) -> usize {
         self.key.len() + self.range_end.len()
     }
 }

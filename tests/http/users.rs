@@ -53,6 +53,43 @@ async fn denied_requests_are_logged_with_user_and_address() {
 }
 
 #[tokio::test]
+async fn each_administrative_change_is_one_line_with_user_and_address() {
+    let server = Server::start().await;
+    let port = server.port();
+    enable_users(port).await;
+    let token = log_in(port, ROOT).await;
+    port.post("/v3/auth/role/add", r#"{"name":"denied"}"#).await.is(400);
+    let changes = [
+        ("/v3/auth/role/add", r#"{"name":"app"}"#, "role add 'app'"),
+        ("/v3/auth/user/add", r#"{"name":"ann","password":"hidden"}"#, "user add 'ann'"),
+        (
+            "/v3/maintenance/alarm",
+            r#"{"action":"ACTIVATE","alarm":"NOSPACE"}"#,
+            "alarm raise NOSPACE",
+        ),
+        (
+            "/-/members",
+            r#"{"id":7,"peer_url":"http://127.0.0.1:1"}"#,
+            "member add 'http://127.0.0.1:1'",
+        ),
+        ("/v3/cluster/member/remove", r#"{"ID":7}"#, "member remove 7"),
+        ("/v3/auth/disable", "{}", "auth disable"),
+    ];
+    for (path, body, _) in changes {
+        let answer = port.send("POST", path, &[("Authorization", &token)], body.as_bytes()).await;
+        assert!(answer.status < 300, "{path}: {}", answer.status);
+    }
+    let has_last = async || Some(server.node.log()).filter(|log| log.contains("auth disable"));
+    let log = eventually("the last line", has_last).await;
+    for (_, _, change) in changes {
+        let parts = ["administrative change", change, "user: root", "from: 127.0.0.1:", "applied"];
+        let lines = log.lines().filter(|line| parts.iter().all(|part| line.contains(part)));
+        assert_eq!(lines.count(), 1, "{change}: {log}");
+    }
+    assert!(!log.contains("'denied'") && !log.contains("hidden"), "{log}");
+}
+
+#[tokio::test]
 async fn monitoring_port_has_pages_without_a_user_and_nothing_else() {
     let mut server = Server::new();
     let monitoring = free_port();
@@ -147,8 +184,10 @@ async fn a_joining_member_takes_nobody_for_an_administrator() {
     cluster.node_mut(1).resume();
     for (request, mut connection) in waiting {
         let answer = connection.answer(false).await;
-        let is_anonymous = String::from_utf8_lossy(&answer.body).contains("user name is empty");
-        assert!(answer.status == 401 || is_anonymous, "{request}: {}", answer.status);
+        // The member is a learner for a moment after its first state, and then refuses most calls.
+        let body = String::from_utf8_lossy(&answer.body);
+        let is_refused = ["user name is empty", "for learner"].iter().any(|it| body.contains(it));
+        assert!(answer.status == 401 || is_refused, "{request}: {} {body}", answer.status);
     }
 }
 

@@ -84,18 +84,31 @@ pub fn config(id: u64, cluster: &[ClusterEntry], dir: &TempDir) -> Config {
 
 impl Member {
     pub async fn start() -> Self {
+        Self::start_with(|_, _| {}).await
+    }
+
+    /// Starts a member with other settings, and waits until it is ready.
+    pub async fn start_with(adjust: impl FnOnce(&mut Config, &mut api::Limits)) -> Self {
+        let member = Self::spawn(adjust).await;
+        member.until(async || member.handle.is_ready().await.is_ok()).await;
+        member
+    }
+
+    /// Starts a member with other settings.
+    pub async fn spawn(adjust: impl FnOnce(&mut Config, &mut api::Limits)) -> Self {
         let dir = TempDir::with_prefix("metastore-test-").expect("make a temporary directory");
         let cluster = [ClusterEntry { id: 1, url: http_url("127.0.0.1", free_port()) }];
-        let (metrics, logger) = (Metrics::new(), Logger::root(Discard, o!()));
-        let node = Node::start(
-            config(1, &cluster, &dir),
-            &runtime::Handle::current(),
-            metrics.clone(),
-            logger.clone(),
-        )
-        .await;
+        let mut config = config(1, &cluster, &dir);
+        let mut limits = api::Limits::new(1 << 20);
+        adjust(&mut config, &mut limits);
+        limits.access = api::Access::new(&config, "127.0.0.1");
+        limits.authentication = api::Authentication::new(&config.users).expect("usable keys");
+        let metrics = Metrics::new();
+        let logger = Logger::root(Discard, o!());
+        let node =
+            Node::start(config, &runtime::Handle::current(), metrics.clone(), logger.clone()).await;
         let node = node.expect("a node that starts");
-        let api = api::Api::new(node.handle(), api::Limits::new(1 << 20), metrics, logger.clone());
+        let api = api::Api::new(node.handle(), limits, metrics, logger.clone());
         let socket = listener::bind("127.0.0.1", 0, "--port").expect("a free port");
         let url = format!("http://{}", socket.local_addr().expect("it is bound"));
         let stop = CancellationToken::new();
@@ -104,7 +117,7 @@ impl Member {
         let serving = listener::serve(socket, api, places, timeouts, stop.clone(), logger);
         drop(serving.expect("a listener"));
         let endpoint = Endpoint::from_shared(url.clone()).expect("a URL");
-        let member = Self {
+        Self {
             handle: node.handle(),
             url,
             http: Client::builder().no_proxy().timeout(PATIENCE).build().expect("a client"),
@@ -112,9 +125,7 @@ impl Member {
             stop,
             node,
             _dir: dir,
-        };
-        member.until(async || member.handle.is_ready().await.is_ok()).await;
-        member
+        }
     }
 
     pub async fn until(&self, mut condition: impl AsyncFnMut() -> bool) {

@@ -170,9 +170,14 @@ impl Check {
             Mutant::CorruptWithoutMajority => Self::Comparison,
             Mutant::ServeDespiteCorruption => Self::MarkedCorrupt,
             Mutant::AnswerBeforeApplied => Self::OwnWrites,
-            Mutant::CheckOneBranch | Mutant::WatchUnchecked | Mutant::TokenSurvivesPassword => {
-                Self::Users
-            }
+            Mutant::CheckOneBranch
+            | Mutant::WatchUnchecked
+            | Mutant::OpenWithoutState
+            | Mutant::StreamOutlivesRights
+            | Mutant::WildcardCoversCredentials
+            | Mutant::EmptyPasswordLogsIn
+            | Mutant::IgnoreNotBefore
+            | Mutant::TokenSurvivesPassword => Self::Users,
             Mutant::AdmitAnonymousPeer
             | Mutant::TrustEveryIssuer
             | Mutant::KeepRevokedConnections => Self::PeerCertificate,

@@ -48,7 +48,8 @@ impl Caller {
         Self { channel: channel.clone(), token: token.map(str::to_owned) }
     }
 
-    fn of<T>(&self, message: T) -> Request<T> {
+    /// Returns a request with the credentials.
+    pub fn of<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         if let Some(token) = &self.token {
             let token = token.parse().expect("a token is text");

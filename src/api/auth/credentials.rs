@@ -30,13 +30,14 @@ pub(in crate::api) enum Credentials {
 impl Credentials {
     /// Returns the credentials of a gRPC call. A token takes precedence over a certificate.
     pub(in crate::api) fn of_call(headers: &HeaderMap, extensions: &Extensions) -> Self {
-        match headers.get(TOKEN).or_else(|| headers.get(AUTHORIZATION)) {
-            Some(token) => {
-                let token = text(token);
-                Self::Token(token.strip_prefix(BEARER).unwrap_or(token).to_owned())
-            }
-            None => Self::of_certificate(extensions),
-        }
+        let token = headers.get(TOKEN).or_else(|| headers.get(AUTHORIZATION));
+        token.map_or_else(|| Self::of_certificate(extensions), Self::of_token)
+    }
+
+    /// Returns the token in a header of etcd's API.
+    pub(in crate::api) fn of_token(header: &HeaderValue) -> Self {
+        let token = text(header);
+        Self::Token(token.strip_prefix(BEARER).unwrap_or(token).to_owned())
     }
 
     /// Returns the credentials of a plain HTTP request. `Basic` and `Bearer` may be written in any
@@ -104,7 +105,7 @@ mod tests {
     #[test]
     fn a_call_is_identified_by_its_token_before_its_certificate() {
         let mut extensions = Extensions::new();
-        extensions.insert(TlsIdentity { common_name: Some("ann".into()) });
+        extensions.insert(TlsIdentity { has_certificate: true, common_name: Some("ann".into()) });
         let of =
             |given: &[(&'static str, &str)]| Credentials::of_call(&headers(given), &extensions);
         assert_eq!(of(&[]), Credentials::Certificate("ann".into()));

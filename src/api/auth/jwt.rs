@@ -19,11 +19,12 @@ use rustls::pki_types::{
     CertificateDer, PrivateKeyDer, SubjectPublicKeyInfoDer, pem::PemObject as _,
 };
 use serde::{Deserialize, Serialize};
+use serde_json::Number;
 
 use crate::{config::JwtOptions, error::Fatal};
 
 /// Claims of a token, as in etcd (`server/auth/jwt.go`).
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct Claims {
     /// Name of the user.
     pub username: String,
@@ -31,7 +32,11 @@ pub(super) struct Claims {
     pub revision: u64,
     /// Expiry as Unix time. Tokens that were made elsewhere may have none, and never expire.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    exp: Option<u64>,
+    exp: Option<Number>,
+    /// Unix time before which the token is not valid. Both times may have a fraction (RFC 7519,
+    /// section 2).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    nbf: Option<Number>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -169,8 +174,8 @@ impl Jwt {
     /// Returns a token for a user.
     pub(super) fn sign(&self, username: &str, revision: u64) -> Result<String, VerifyOnly> {
         let signer = self.signer.as_ref().ok_or(VerifyOnly)?;
-        let exp = Some(now().saturating_add(self.ttl.as_secs().max(1)));
-        let claims = Claims { username: username.to_owned(), revision, exp };
+        let exp = Some(now().as_secs().saturating_add(self.ttl.as_secs().max(1)).into());
+        let claims = Claims { username: username.to_owned(), revision, exp, nbf: None };
         let header = Header { alg: self.method.to_owned(), typ: Some("JWT".to_owned()) };
         let text = format!("{}.{}", encode(&header), encode(&claims));
         let signature = signer.sign(text.as_bytes()).ok_or(VerifyOnly)?;
@@ -192,7 +197,9 @@ impl Jwt {
             Verifier::Public(key) => key.verify(text.as_bytes(), &signature).ok()?,
         }
         let claims: Claims = decode(claims)?;
-        claims.exp.is_none_or(|exp| exp > now()).then_some(claims)
+        let has_passed = |time: &Number| time.as_f64() <= Some(now().as_secs_f64());
+        let has_begun = claims.nbf.as_ref().is_none_or(has_passed) || mutant!(IgnoreNotBefore);
+        (has_begun && !claims.exp.as_ref().is_some_and(has_passed)).then_some(claims)
     }
 }
 
@@ -301,8 +308,8 @@ fn decode<T: for<'de> Deserialize<'de>>(part: &str) -> Option<T> {
     serde_json::from_slice(&URL_SAFE_NO_PAD.decode(part).ok()?).ok()
 }
 
-fn now() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
+fn now() -> Duration {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -385,13 +392,13 @@ mod tests {
         let secret = files.write("secret", "secret");
         let jwt = Jwt::new(&options("HS256", Some(secret), None)).expect("a secret");
         let token = |exp| {
-            let claims = Claims { username: "ann".into(), revision: 1, exp };
+            let claims = Claims { username: "ann".into(), revision: 1, exp, nbf: None };
             let header = Header { alg: "HS256".into(), typ: None };
             let text = format!("{}.{}", encode(&header), encode(&claims));
             let signature = jwt.signer.as_ref().and_then(|it| it.sign(text.as_bytes()));
             format!("{text}.{}", URL_SAFE_NO_PAD.encode(signature.expect("a signature")))
         };
-        assert!(jwt.verify(&token(Some(now() - 1))).is_none());
+        assert!(jwt.verify(&token(Some((now().as_secs() - 1).into()))).is_none());
         assert!(jwt.verify(&token(None)).is_some());
     }
 

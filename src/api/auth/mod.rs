@@ -5,24 +5,29 @@
 //! [`machine::Auth`](crate::machine::Auth). Permissions of reads are checked here, before and after
 //! the read.
 //!
-//! Nothing here runs while authentication is disabled, except for one atomic load per request.
+//! Requests that last are checked again when users or roles change; see [`Recheck`].
 
 mod credentials;
 mod denials;
 mod jwt;
 mod passwords;
+mod recheck;
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
 
+use super::budget::Client;
 use crate::{
     config::{TokenKind, Users},
     error::{Fatal, Rejected},
     machine::{Auth, Right, SharedAuth},
-    node::Handle,
+    node::{Enforcement, Handle},
     proto::{
         Caller, GrantToken, Refused, command::Op, etcdserverpb::TxnRequest, outcome::Result as Is,
     },
@@ -30,6 +35,7 @@ use crate::{
 
 pub(super) use credentials::Credentials;
 pub(super) use denials::Denials;
+pub(super) use recheck::{Lapse, Recheck};
 
 use jwt::Jwt;
 use passwords::{HashError, Passwords};
@@ -43,31 +49,55 @@ const SECRET_LETTERS: usize = 16;
 /// Maximum number of attempts to log in while users and roles are being changed.
 const MAX_LOGINS: usize = 16;
 
-/// User who sent a request. The default stands for a client without credentials, and for every
-/// client while authentication is disabled.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Requester {
-    user: Option<Arc<str>>,
+/// User that has proved its name.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct User {
+    pub name: Arc<str>,
     /// Auth revision at which the user was identified.
     revision: u64,
 }
 
+/// Sender of a request, on whose behalf the API acts.
+#[derive(Debug, Clone)]
+pub(super) struct Requester {
+    /// `None` for a client without credentials, and for every client while authentication is
+    /// disabled.
+    user: Option<User>,
+    /// Account for everything that the request takes.
+    client: Client,
+    /// Receives the first range that a lasting request reads, for its [`Recheck`].
+    first_read: Option<Arc<OnceLock<(Bytes, Bytes)>>>,
+}
+
 impl Requester {
+    pub(super) fn new(user: Option<User>, client: Client) -> Self {
+        Self { user, client, first_read: None }
+    }
+
     /// Returns the name of the user.
     pub(super) fn name(&self) -> Option<&str> {
-        self.user.as_deref()
+        self.user.as_ref().map(|user| &*user.name)
+    }
+
+    pub(super) fn client(&self) -> &Client {
+        &self.client
     }
 
     /// Returns the identity for a command or a check.
     pub(super) fn caller(&self) -> Option<Caller> {
-        let user = self.user.as_deref()?.to_owned();
-        Some(Caller { user, auth_revision: self.revision })
+        let User { name, revision } = self.user.as_ref()?;
+        Some(Caller { user: (**name).to_owned(), auth_revision: *revision })
     }
 
     /// Returns the same user as of the present auth revision, for the end of work that began with
     /// permission.
     pub(super) fn renewed(&self, handle: &Handle) -> Self {
-        Self { user: self.user.clone(), revision: self.revision.max(handle.auth_stamp()) }
+        let renew = |user: User| User { revision: user.revision.max(handle.auth_stamp()), ..user };
+        Self { user: self.user.clone().map(renew), ..self.clone() }
+    }
+
+    fn recording(&self) -> Self {
+        Self { first_read: Some(Arc::default()), ..self.clone() }
     }
 
     /// Checks that the user may read a key or a range, in etcd's convention.
@@ -77,6 +107,10 @@ impl Requester {
         key: &[u8],
         range_end: &[u8],
     ) -> Result<ReadGrant, Refused> {
+        // Recorded before the check, so that no change of the users falls between the two.
+        if let Some(first_read) = &self.first_read {
+            first_read.get_or_init(|| (key.to_vec().into(), range_end.to_vec().into()));
+        }
         self.reading(auth, |auth, caller| auth.check(caller, Right::Read, key, range_end))
     }
 
@@ -196,59 +230,73 @@ impl Identities {
         Self { handle, tokens, passwords }
     }
 
+    pub(super) fn handle(&self) -> &Handle {
+        &self.handle
+    }
+
     /// Returns the user with these credentials. While authentication is disabled, they are ignored.
+    /// A member without its first state waits for it.
     pub(super) async fn identify(
         &self,
         credentials: &Credentials,
-    ) -> Result<Requester, Unidentified> {
-        let revision = self.handle.auth_stamp();
-        if revision == 0 {
-            return Ok(Requester::default());
-        }
-        let of = |user: Arc<str>| Requester { user: Some(user), revision };
-        match credentials {
-            Credentials::None => Ok(Requester::default()),
-            Credentials::Certificate(name) => Ok(of(Arc::clone(name))),
+        client: &Client,
+    ) -> Result<Option<User>, Unidentified> {
+        let revision = loop {
+            match self.handle.enforcement() {
+                Enforcement::Unknown => Box::pin(self.handle.until_first_state()).await?,
+                Enforcement::Off => return Ok(None),
+                Enforcement::On(revision) => break revision,
+            }
+        };
+        let user = match credentials {
+            Credentials::None => return Ok(None),
+            Credentials::Certificate(name) => User { name: Arc::clone(name), revision },
             Credentials::Token(token) => match &*self.tokens {
-                Tokens::Simple => self.user_of(token).await,
+                Tokens::Simple => self.user_of(token).await?,
                 Tokens::Jwt(jwt) => {
                     let claims = jwt.verify(token).ok_or(Unidentified::InvalidToken)?;
-                    Ok(Requester { user: Some(claims.username.into()), revision: claims.revision })
+                    User { name: claims.username.into(), revision: claims.revision }
                 }
-                Tokens::None => Err(Unidentified::InvalidToken),
+                Tokens::None => return Err(Unidentified::InvalidToken),
             },
             Credentials::Password { user, password } => {
                 let auth = self.handle.auth();
                 let stored = auth.user(user).and_then(|user| user.password_hash().cloned());
-                match self.passwords.check(user, password.clone(), stored).await {
-                    true => Ok(of(user.as_str().into())),
-                    false => Err(Unidentified::WrongPassword),
+                if !self.passwords.check(client, user, password, stored).await {
+                    return Err(Unidentified::WrongPassword);
                 }
+                User { name: user.as_str().into(), revision }
             }
-        }
+        };
+        Ok(Some(user))
     }
 
     /// Returns whether a signed token is older than the last change of users or roles. Repeating the
     /// request would not help then.
     pub(super) fn is_outdated(&self, credentials: &Credentials, requester: &Requester) -> bool {
         matches!((credentials, &*self.tokens), (Credentials::Token(_), Tokens::Jwt(_)))
-            && requester.revision < self.handle.auth_stamp()
+            && requester.user.as_ref().is_some_and(|it| it.revision < self.handle.auth_stamp())
     }
 
     /// Returns the user of a simple token: secret letters, a dot, and the index of the log entry
     /// that granted it.
-    async fn user_of(&self, token: &str) -> Result<Requester, Unidentified> {
+    async fn user_of(&self, token: &str) -> Result<User, Unidentified> {
         let (secret, index) = token.rsplit_once('.').ok_or(Unidentified::InvalidToken)?;
         let is_decimal = !index.is_empty() && index.bytes().all(|byte| byte.is_ascii_digit());
         let index = index.parse().ok().filter(|_| is_decimal).ok_or(Unidentified::InvalidToken)?;
         let user = self.handle.token_user(&hash(secret), index).await?;
-        let (user, revision) = user.ok_or(Unidentified::InvalidToken)?;
-        Ok(Requester { user: Some(user), revision })
+        let (name, revision) = user.ok_or(Unidentified::InvalidToken)?;
+        Ok(User { name, revision })
     }
 
     /// Checks a password and returns a new token. The password is checked against the state after
     /// everything that was acknowledged before this call.
-    pub(super) async fn log_in(&self, user: &str, password: &str) -> Result<String, Unidentified> {
+    pub(super) async fn log_in(
+        &self,
+        client: &Client,
+        user: &str,
+        password: &str,
+    ) -> Result<String, Unidentified> {
         for _ in 0..MAX_LOGINS {
             self.handle.catch_up().await?;
             let auth = self.handle.auth();
@@ -259,7 +307,7 @@ impl Identities {
                 Some(known) => Some(known.password_hash().ok_or(Unidentified::NoPassword)?.clone()),
                 None => None,
             };
-            if !self.passwords.check(user, password.to_owned(), stored).await {
+            if !self.passwords.check(client, user, password, stored).await {
                 return Err(Unidentified::WrongPassword);
             }
             if let Some(token) = self.grant(user, auth.revision()).await? {
@@ -297,8 +345,12 @@ impl Identities {
     }
 
     /// Returns the hash of a new password, in the form of etcd's messages.
-    pub(super) async fn hash_password(&self, password: String) -> Result<String, HashFailure> {
-        match self.passwords.hash(password).await {
+    pub(super) async fn hash_password(
+        &self,
+        client: &Client,
+        password: String,
+    ) -> Result<String, HashFailure> {
+        match self.passwords.hash(client, password).await {
             Ok(hash) => Ok(STANDARD.encode(hash)),
             Err(HashError::TooLong) => Err(HashFailure::TooLong),
             Err(HashError::Stopped) => Err(HashFailure::Stopped),

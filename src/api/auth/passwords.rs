@@ -1,7 +1,13 @@
 //! Hashes and checks passwords with bcrypt, away from the threads that answer requests.
+//!
+//! A password waits for four turns, each of which is given in the order of arrival: that of its
+//! connection, of its user at its address, of its address, and of a processor. So many passwords
+//! from one source delay another source by only one of them. After a wrong password the turn of that
+//! user at that address stays taken for a moment. That slows guessing, and locks no account.
 
 use std::{
     fmt,
+    net::IpAddr,
     sync::{Arc, OnceLock},
     thread::available_parallelism,
     time::{Duration, Instant},
@@ -10,13 +16,24 @@ use std::{
 use aws_lc_rs::hmac;
 use bytes::Bytes;
 use quick_cache::sync::Cache;
-use tokio::{sync::Semaphore, task::spawn_blocking};
+use tokio::{
+    sync::{Mutex, OwnedMutexGuard, Semaphore},
+    task::spawn_blocking,
+};
+
+use crate::api::{budget::Client, registry::Registry};
 
 /// Maximum number of passwords whose last check is remembered.
 const MAX_REMEMBERED: usize = 4_096;
 
 /// Maximum length of a password in bytes. bcrypt ignores what follows.
 const MAX_PASSWORD_BYTES: usize = 72;
+
+/// Time after a wrong password until the next one for that user from that address is checked.
+const PAUSE_AFTER_WRONG: Duration = Duration::from_millis(200);
+
+/// Keyed hash of a user's name and an address, and perhaps of a password.
+type Fingerprint = [u8; 32];
 
 /// Hashes and checks passwords. Clones share their state.
 #[derive(Clone)]
@@ -26,14 +43,17 @@ struct HasherState {
     cost: u32,
     /// Limits the processors that are busy with passwords. A check takes about 50 ms of one.
     turns: Arc<Semaphore>,
+    address_turns: Registry<Option<IpAddr>, Mutex<()>>,
+    user_turns: Registry<Fingerprint, Mutex<()>>,
     /// Hash for names that no user has, so that the time of an answer does not reveal which exist.
     decoy: OnceLock<String>,
     /// Random key of the fingerprints below. Whoever reads the memory of this process still has to
     /// guess passwords, and needs this key for it.
     key: hmac::Key,
     /// Passwords that were right, by their fingerprints. curl sends the password with every
-    /// request.
-    right: Cache<[u8; 32], Right>,
+    /// request. They count only at the address that has sent them, because a quick answer would
+    /// otherwise confirm a guess that has waited for no turn.
+    right: Cache<Fingerprint, Right>,
     /// Time for which a right password is remembered.
     ttl: Duration,
 }
@@ -65,6 +85,8 @@ impl Passwords {
         Self(Arc::new(HasherState {
             cost,
             turns: Arc::new(Semaphore::new((processors / 2).max(1))),
+            address_turns: Registry::default(),
+            user_turns: Registry::default(),
             decoy: OnceLock::new(),
             key: hmac::Key::new(hmac::HMAC_SHA256, &rand::random::<[u8; 32]>()),
             right: Cache::new(MAX_REMEMBERED),
@@ -73,47 +95,66 @@ impl Passwords {
     }
 
     /// Returns the bcrypt hash of a new password.
-    pub(super) async fn hash(&self, password: String) -> Result<String, HashError> {
+    pub(super) async fn hash(
+        &self,
+        client: &Client,
+        password: String,
+    ) -> Result<String, HashError> {
         if password.len() > MAX_PASSWORD_BYTES {
             return Err(HashError::TooLong);
         }
         let cost = self.0.cost;
-        let hashed = self.run(move || bcrypt::hash(password, cost)).await;
+        let _connection_turn = client.password_turn().lock_owned().await;
+        let hashed = self.run(client, move || bcrypt::hash(password, cost)).await;
         hashed.and_then(Result::ok).ok_or(HashError::Stopped)
     }
 
     /// Returns whether a password is the one of a stored hash; `None` stands for a user that does
-    /// not exist. Returns `false` if the node is stopping.
-    pub(super) async fn check(&self, user: &str, password: String, stored: Option<Bytes>) -> bool {
-        let fingerprint = self.fingerprint(user, &password);
-        if let (Some(stored), Some(right)) = (&stored, self.0.right.get(&fingerprint))
-            && right.hash == *stored
-            && right.until > Instant::now()
-        {
+    /// not exist. An empty password is never right, because it is what an unset variable yields.
+    /// Returns `false` if the node is stopping.
+    pub(super) async fn check(
+        &self,
+        client: &Client,
+        user: &str,
+        password: &str,
+        stored: Option<Bytes>,
+    ) -> bool {
+        let stored = stored.filter(|_| !password.is_empty() || mutant!(EmptyPasswordLogsIn));
+        let fingerprint = self.fingerprint(client, user, password);
+        if self.is_remembered(&fingerprint, stored.as_ref()) {
             return true;
         }
-        let (shared, hash) = (Arc::clone(&self.0), stored.clone());
-        let checked = self.run(move || match hash {
-            Some(hash) => {
-                let hash = std::str::from_utf8(&hash).unwrap_or_default();
-                bcrypt::verify(password, hash).unwrap_or(false)
+        // Boxed, so that it does not enlarge the future of every request.
+        Box::pin(async {
+            let _connection_turn = client.password_turn().lock_owned().await;
+            let user_turn =
+                self.0.user_turns.get(self.fingerprint(client, user, ""), Mutex::default);
+            let user_turn = user_turn.lock_owned().await;
+            // A request before this one may have had the same password.
+            if self.is_remembered(&fingerprint, stored.as_ref()) {
+                return true;
             }
-            None => {
-                let decoy =
-                    shared.decoy.get_or_init(|| bcrypt::hash("", shared.cost).unwrap_or_default());
-                let _takes_as_long = bcrypt::verify(password, decoy);
-                false
-            }
-        });
-        let is_right = checked.await.unwrap_or(false);
-        if let (true, Some(hash)) = (is_right, stored) {
-            self.0.right.insert(fingerprint, Right { hash, until: Instant::now() + self.0.ttl });
-        }
-        is_right
+            let shared = Arc::clone(&self.0);
+            let password = password.to_owned();
+            let verify = move || shared.verify(&password, stored, fingerprint, user_turn);
+            self.run(client, verify).await.unwrap_or(false)
+        })
+        .await
     }
 
-    fn fingerprint(&self, user: &str, password: &str) -> [u8; 32] {
+    fn is_remembered(&self, fingerprint: &Fingerprint, stored: Option<&Bytes>) -> bool {
+        let right = self.0.right.get(fingerprint);
+        right.is_some_and(|right| Some(&right.hash) == stored && right.until > Instant::now())
+    }
+
+    fn fingerprint(&self, client: &Client, user: &str, password: &str) -> Fingerprint {
+        let address = match client.address() {
+            Some(IpAddr::V4(address)) => address.to_ipv6_mapped().octets(),
+            Some(IpAddr::V6(address)) => address.octets(),
+            None => [0; 16],
+        };
         let mut context = hmac::Context::with_key(&self.0.key);
+        context.update(&address);
         context.update(&(user.len() as u64).to_be_bytes());
         context.update(user.as_bytes());
         context.update(password.as_bytes());
@@ -121,45 +162,126 @@ impl Passwords {
     }
 
     /// Runs slow work on a blocking thread, in its turn. Returns `None` if the node is stopping.
-    async fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
-        let turn = Arc::clone(&self.0.turns).acquire_owned().await.ok()?;
+    async fn run<T: Send + 'static>(
+        &self,
+        client: &Client,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Option<T> {
+        let address_turn =
+            self.0.address_turns.get(client.address(), Mutex::default).lock_owned().await;
+        let processor_turn = Arc::clone(&self.0.turns).acquire_owned().await.ok()?;
         let work = move || {
             // Held by the work itself, which goes on if the client disconnects.
-            let _turn = turn;
+            let _turns = (address_turn, processor_turn);
             work()
         };
         spawn_blocking(work).await.ok()
     }
 }
 
+impl HasherState {
+    /// Compares a password with a hash. Remembers a right one, and keeps the turn after a wrong one.
+    fn verify(
+        &self,
+        password: &str,
+        stored: Option<Bytes>,
+        fingerprint: Fingerprint,
+        user_turn: OwnedMutexGuard<()>,
+    ) -> bool {
+        let hash = match &stored {
+            Some(hash) => std::str::from_utf8(hash).unwrap_or_default(),
+            None => self.decoy.get_or_init(|| bcrypt::hash("", self.cost).unwrap_or_default()),
+        };
+        let fits = bcrypt::verify(password, hash).unwrap_or(false);
+        let Some(hash) = stored.filter(|_| fits) else {
+            tokio::spawn(async move {
+                tokio::time::sleep(PAUSE_AFTER_WRONG).await;
+                drop(user_turn);
+            });
+            return false;
+        };
+        self.right.insert(fingerprint, Right { hash, until: Instant::now() + self.ttl });
+        true
+    }
+}
+
 #[cfg(test)]
 mod tests {
+    use futures_util::{StreamExt as _, stream::FuturesUnordered};
+
     use super::*;
+    use crate::api::{Limits, budget::Budget};
+
+    fn client_at(host: u8) -> Client {
+        Budget::new(&Limits::new(1)).client_at(host)
+    }
+
+    async fn stored(passwords: &Passwords, password: &str) -> Option<Bytes> {
+        Some(passwords.hash(&client_at(1), password.to_owned()).await.expect("a hash").into())
+    }
 
     #[tokio::test]
-    async fn a_right_password_is_remembered_until_the_stored_hash_changes() {
+    async fn a_right_password_is_remembered_at_its_address_until_the_stored_hash_changes() {
         let passwords = Passwords::new(4, Duration::from_secs(300));
-        let stored = Bytes::from(passwords.hash("secret".to_owned()).await.expect("a hash"));
-        let check = async |password: &str, stored: &Bytes| {
-            passwords.check("ann", password.to_owned(), Some(stored.clone())).await
+        let client = client_at(1);
+        let secret = stored(&passwords, "secret").await;
+        assert!(passwords.check(&client, "ann", "secret", secret.clone()).await);
+        assert!(!passwords.check(&client, "ann", "other", secret.clone()).await);
+        let is_remembered = |host, password| {
+            let fingerprint = passwords.fingerprint(&client_at(host), "ann", password);
+            passwords.is_remembered(&fingerprint, secret.as_ref())
         };
-        assert!(check("secret", &stored).await && !check("other", &stored).await);
-        let fingerprint = passwords.fingerprint("ann", "secret");
-        assert!(passwords.0.right.get(&fingerprint).is_some());
-        assert!(passwords.0.right.get(&passwords.fingerprint("ann", "other")).is_none());
-        let changed = Bytes::from(passwords.hash("changed".to_owned()).await.expect("a hash"));
-        assert!(!check("secret", &changed).await);
-        assert!(!passwords.check("bob", "secret".to_owned(), None).await);
+        assert!(is_remembered(1, "secret"));
+        assert!(!is_remembered(1, "other") && !is_remembered(2, "secret"));
+        let changed = stored(&passwords, "changed").await;
+        assert!(!passwords.check(&client, "ann", "secret", changed).await);
+        assert!(!passwords.check(&client, "bob", "", None).await, "the decoy is no password");
     }
 
     #[tokio::test]
     async fn hashes_of_all_bcrypt_versions_are_checked() {
         let passwords = Passwords::new(4, Duration::ZERO);
-        let hash = passwords.hash("secret".to_owned()).await.expect("a hash");
+        let client = client_at(1);
+        let hash = passwords.hash(&client, "secret".to_owned()).await.expect("a hash");
         for version in ["$2a$", "$2b$", "$2y$"] {
             let stored = Bytes::from(format!("{version}{}", &hash[4..]));
-            assert!(passwords.check("ann", "secret".to_owned(), Some(stored)).await, "{version}");
+            assert!(passwords.check(&client, "ann", "secret", Some(stored)).await, "{version}");
         }
-        assert_eq!(passwords.hash("x".repeat(73)).await, Err(HashError::TooLong));
+        assert_eq!(passwords.hash(&client, "x".repeat(73)).await, Err(HashError::TooLong));
+    }
+
+    #[tokio::test]
+    async fn a_right_password_overtakes_the_wrong_ones_of_others() {
+        let passwords = Passwords::new(4, Duration::ZERO);
+        let secret = stored(&passwords, "secret").await;
+        let shared = client_at(1);
+        // Each returns the client and the user of a guess.
+        let guessers: [&dyn Fn(usize) -> (Client, String); 4] = [
+            &|guess| (shared.clone(), guess.to_string()),
+            &|_| (client_at(1), "ann".to_owned()),
+            &|guess| (client_at(2), guess.to_string()),
+            &|_| (client_at(2), "root".to_owned()),
+        ];
+        for guesser in guessers {
+            let check = async |(client, user): (Client, String), password| {
+                passwords.check(&client, &user, password, secret.clone()).await
+            };
+            let wrong = (0..100).map(|guess| check(guesser(guess), "wrong"));
+            let right = check((client_at(1), "root".to_owned()), "secret");
+            let checks: FuturesUnordered<_> = wrong.chain([right]).collect();
+            let before = checks.take_while(|is_right| std::future::ready(!is_right)).count().await;
+            assert!(before < 10, "{before} wrong passwords came first");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_wrong_password_keeps_the_turn_of_its_user_at_its_address() {
+        let passwords = Passwords::new(4, Duration::ZERO);
+        let client = client_at(1);
+        let begun = Instant::now();
+        for _ in 0..2 {
+            assert!(!passwords.check(&client, "ann", "wrong", None).await);
+        }
+        assert!(begun.elapsed() >= PAUSE_AFTER_WRONG);
     }
 }

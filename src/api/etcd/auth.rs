@@ -7,9 +7,11 @@ use tonic::{Request, Response, Status};
 
 use super::{Etcd, status::Error};
 use crate::{
-    api::auth::{Credentials, HashFailure, Requester, Unidentified},
+    api::{
+        admission::Admission,
+        auth::{HashFailure, Requester, Unidentified},
+    },
     machine::Auth as Users,
-    net::identity::Origin,
     proto::{
         ChangeAuth, Refused, Unit,
         change_auth::Change,
@@ -33,12 +35,14 @@ use crate::{
 /// Path of the call that logs a user in.
 const LOGIN: &str = "/etcdserverpb.Auth/Authenticate";
 
+const EMPTY_PASSWORD: &str = "etcdserver: the new password is empty; nothing was changed";
+
 /// Errors that count as denials. They are compared by text, because locks and elections change the
 /// code.
 const DENIALS: [Error; 3] = [Error::PermissionDenied, Error::InvalidAuthToken, Error::UserEmpty];
 
-// Admission looks at the users that this member knows at that moment. A member that is starting,
-// joining or behind may know of none, so calls are checked again when they take effect.
+// Admission looks at the users that this member knows at that moment. A member that is behind may
+// know of none, so calls are checked again when they take effect.
 impl Etcd {
     /// Checks against this member's own state that the call has a user.
     pub(super) fn check_user(&self) -> Result<(), Status> {
@@ -63,29 +67,23 @@ impl Etcd {
     pub(super) async fn check_message(
         &self,
         path: &str,
-        credentials: &Credentials,
-        origin: Option<Origin>,
+        admission: &Admission,
         check: impl FnOnce(&Self) -> Result<(), Status>,
     ) -> Result<(), Status> {
-        let (checked, requester) = match self.identify(credentials).await {
-            Ok(requester) => (check(&self.acting_for(requester.clone())), requester),
-            Err(status) => (Err(status), Requester::default()),
-        };
-        checked.inspect_err(|status| self.note_denial(path, &requester, origin, status))
+        let client = admission.client();
+        let identified = self.shared.identities.identify(&admission.credentials, client).await;
+        let user = identified.as_ref().ok().cloned().flatten();
+        let etcd = self.acting_for(Requester::new(user, client.clone()));
+        let checked = identified.map_err(|why| self.unidentified(why)).and_then(|_| check(&etcd));
+        checked.inspect_err(|status| self.note_denial(path, &etcd.requester, status))
     }
 
     /// Logs and counts an error that concerns the user or the permissions.
-    pub(super) fn note_denial(
-        &self,
-        path: &str,
-        requester: &Requester,
-        origin: Option<Origin>,
-        status: &Status,
-    ) {
+    pub(super) fn note_denial(&self, path: &str, requester: &Requester, status: &Status) {
         let is_stranger = status.message() == Error::UserNotFound.text()
             && requester.name().is_some_and(|name| self.handle().auth().user(name).is_none());
         if is_stranger || DENIALS.iter().any(|denial| denial.text() == status.message()) {
-            self.shared.denials.note(requester.name(), None, path, origin, status.message());
+            self.shared.denials.note(requester, None, path, status.message());
         }
     }
 }
@@ -103,7 +101,8 @@ impl Etcd {
         if !hash.is_empty() {
             return Ok(hash);
         }
-        let hashed = self.shared.identities.hash_password(std::mem::take(password)).await;
+        let client = self.requester.client();
+        let hashed = self.shared.identities.hash_password(client, std::mem::take(password)).await;
         hashed.map_err(|failure| match failure {
             // The texts and the code of Go's bcrypt library, which etcd passes on.
             HashFailure::TooLong => Status::unknown("bcrypt: password length exceeds 72 bytes"),
@@ -161,15 +160,16 @@ impl Auth for Etcd {
         &self,
         request: Request<AuthenticateRequest>,
     ) -> Result<Response<AuthenticateResponse>, Status> {
-        let origin = request.extensions().get().copied();
+        // A token that comes with a login is ignored, so a failure is no denial of its user.
+        let stranger = Requester::new(None, self.for_request(&request).requester.client().clone());
         let AuthenticateRequest { name, password } = request.into_inner();
-        let token = self.shared.identities.log_in(&name, &password).await;
+        let token = self.shared.identities.log_in(stranger.client(), &name, &password).await;
         let token = token.map_err(|why| {
             let is_wrong = matches!(why, Unidentified::WrongPassword | Unidentified::NoPassword);
             let status = self.unidentified(why);
             if is_wrong {
                 let denials = &self.shared.denials;
-                denials.note(None, Some(&name), LOGIN, origin, status.message());
+                denials.note(&stranger, Some(&name), LOGIN, status.message());
             }
             status
         })?;
@@ -228,6 +228,10 @@ impl Auth for Etcd {
         let etcd = self.for_request(&request);
         let mut change = request.into_inner();
         let given = std::mem::take(&mut change.hashed_password);
+        // An empty password never logs in, so an unset variable in a script would lock the user out.
+        if given.is_empty() && change.password.is_empty() {
+            return Err(Status::invalid_argument(EMPTY_PASSWORD));
+        }
         change.hashed_password = etcd.hashed(&mut change.password, given).await?;
         change.password.clear();
         let header = etcd.change_auth(Change::ChangePassword(change)).await?;

@@ -46,7 +46,7 @@ impl Etcd {
     /// the current members.
     async fn change_member(&self, op: Op, conflict: Error) -> Result<proto::Member, Status> {
         self.confirm_admin().await?;
-        match self.handle().submit(op).await {
+        match self.submit_audited(None, op).await {
             Err(crate::error::Rejected::Conflict(_)) => Err(conflict.into()),
             Err(rejected) => Err(self.rejected(rejected)),
             Ok(outcome) => match outcome.result {

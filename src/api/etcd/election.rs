@@ -13,6 +13,7 @@ use super::{
     status::Error,
 };
 use crate::{
+    api::budget::{Reservation, WatchPlace},
     node::{WatchControl, WatchNotices},
     proto::{
         etcdserverpb::{PutRequest, TxnRequest, request_op},
@@ -81,7 +82,7 @@ impl Election for Etcd {
         let etcd = self.for_request(&request);
         let prefix = line::prefix(&request.into_inner().name);
         etcd.may_queue(&prefix).map_err(line::of_own_client)?;
-        let leader = self.present_leader(&prefix).await?;
+        let leader = etcd.present_leader(&prefix).await?;
         // The read may be newer than the permissions that were checked before it.
         etcd.may_queue(&prefix).map_err(line::of_own_client)?;
         match leader {
@@ -99,8 +100,7 @@ impl Election for Etcd {
         let etcd = self.for_request(&request);
         let prefix = line::prefix(&request.into_inner().name);
         etcd.may_queue(&prefix).map_err(line::of_own_client)?;
-        let observer =
-            Observer { etcd: self.clone(), prefix, told: VecDeque::new(), following: None };
+        let observer = Observer { etcd, prefix, told: VecDeque::new(), following: None };
         let leaders = stream::unfold(Some(observer), async |observer| {
             let mut observer = observer?;
             match observer.next().await {
@@ -171,6 +171,7 @@ struct LeaderWatch {
     notices: WatchNotices,
     /// Control half of the watch, which keeps it open.
     _control: WatchControl,
+    _places: (Reservation, WatchPlace),
     /// Whether there is a leader and its key is watched. Otherwise all keys of the election are
     /// watched.
     led: bool,
@@ -232,10 +233,12 @@ impl Observer {
     }
 
     async fn follow(&mut self, spec: Spec, led: bool) -> Result<(), Status> {
-        let watch = self.etcd.handle().watch();
-        let (control, notices) = watch.map_err(|rejected| self.etcd.rejected(rejected))?;
+        // The former watch gives its places back first.
+        self.following = None;
+        let (control, notices, stream_place) = self.etcd.watch_stream()?;
+        let _places = (stream_place, self.etcd.requester.client().reserve_watch(spec.bytes())?);
         control.open(WATCH, spec).await;
-        self.following = Some(LeaderWatch { notices, _control: control, led });
+        self.following = Some(LeaderWatch { notices, _control: control, _places, led });
         Ok(())
     }
 

@@ -93,7 +93,7 @@ impl Etcd {
                     return Ok(answer);
                 }
                 RangeRead::NeedsMemory(bytes) => {
-                    memory = Some(self.shared.reads.memory_later(bytes).await);
+                    memory = Some(self.reads().memory_later(bytes).await);
                 }
                 // Boxed, so that it does not enlarge the future of every call.
                 RangeRead::Large => {
@@ -124,7 +124,7 @@ impl Etcd {
             ReadThread::Here => (view.encoded_range(request, max_bytes), None),
             ReadThread::Aside(memory) => (self.scan(aside()).await?, memory),
             ReadThread::OnDisk => {
-                (self.read_with(self.shared.reads.disk_slot().await, aside()).await?, None)
+                (self.read_with(self.reads().disk_slot().await, aside()).await?, None)
             }
         };
         let Some(EncodedRange { mut head, kvs }) = self.buffered(answer)? else {
@@ -132,7 +132,7 @@ impl Etcd {
         };
         self.complete(&mut head.header);
         let bytes = head.encoded_len() + kvs.iter().map(Bytes::len).sum::<usize>();
-        let Ok(memory) = self.shared.reads.memory_after(memory, bytes) else {
+        let Ok(memory) = self.reads().memory_after(memory, bytes) else {
             return Ok(RangeRead::NeedsMemory(bytes));
         };
         let is_encoded = !kvs.is_empty();
@@ -144,7 +144,7 @@ impl Etcd {
         checks::range(&request)?;
         // The slot comes before the view, so that the view shows the moment when the reading
         // begins.
-        let slot = self.shared.reads.stream_slot().await;
+        let slot = self.reads().stream_slot().await;
         let view = self.view_for(&request).await?;
         range_stream::start(self, slot, view, request)
     }
@@ -234,7 +234,7 @@ impl Etcd {
             return Ok(ReadThread::Aside(None));
         }
         let key = &request.key;
-        let place = self.shared.reads.place(view.get_waits(key), || view.stored_bytes(key));
+        let place = self.reads().place(view.get_waits(key), || view.stored_bytes(key));
         self.sound(place.await)
     }
 
@@ -262,7 +262,7 @@ impl Etcd {
         let asked = Arc::new((view, request));
         let mut memory = None;
         loop {
-            let (reads, reading) = (&self.shared.reads, Arc::clone(&asked));
+            let (reads, reading) = (self.reads(), Arc::clone(&asked));
             let permitted = self.requester.may_read_txn(asked.0.auth(), &asked.1);
             let permitted = permitted.map_err(|refused| self.refused(refused))?;
             let answer = self.scan(move || Ok(reading.0.txn(&reading.1, max_bytes))).await?;
@@ -295,7 +295,7 @@ impl Etcd {
         answer: T,
     ) -> Result<Response, Status> {
         let time_limit = self.handle().request_timeout();
-        let memory = self.shared.reads.memory_in_time(answer.encoded_len(), time_limit).await;
+        let memory = self.reads().memory_in_time(answer.encoded_len(), time_limit).await;
         let memory = memory.map_err(|NoRoom| Error::Timeout)?;
         Ok(encoded_aside(with_memory(unary::answer(answer, Vec::new()), memory)).await)
     }

@@ -62,7 +62,7 @@ impl Etcd {
         };
         let query = Arc::new(query);
         let max_bytes = self.shared.limits.max_response_bytes;
-        let slot = self.shared.reads.stream_slot().await;
+        let slot = self.reads().stream_slot().await;
         let pieces =
             long_read::start(self, slot, view, Arc::clone(&query), move |sender, view, read| {
                 let _memory = query.sorts().then(|| sender.reserve_for_sort());

@@ -12,9 +12,8 @@ use axum::{
 };
 use bytes::Bytes;
 use hyper::body::Frame;
-use tonic::Status;
 
-use super::status::Error;
+use super::{status::Error, stream_end::trailers};
 use crate::node::Handle;
 
 /// Metadata key with which a client requires a leader.
@@ -71,12 +70,7 @@ impl<F: Future<Output = bool> + Send> HttpBody for Led<F> {
                 self.state = State::Ended;
                 // Dropping the body also ends its source.
                 self.body = Body::empty();
-                let mut trailers = HeaderMap::new();
-                let status = Status::from(Error::NoLeader);
-                return Poll::Ready(Some(match status.add_header(&mut trailers) {
-                    Ok(()) => Ok(Frame::trailers(trailers)),
-                    Err(status) => Err(axum::Error::new(status)),
-                }));
+                return Poll::Ready(Some(trailers(&Error::NoLeader.into())));
             }
         }
         Pin::new(&mut self.body).poll_frame(cx)
@@ -89,6 +83,7 @@ mod tests {
 
     use futures_util::{StreamExt as _, stream};
     use tokio::sync::{mpsc, oneshot};
+    use tonic::Status;
 
     use http_body_util::BodyExt as _;
 

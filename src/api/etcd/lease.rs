@@ -21,9 +21,9 @@ use crate::proto::{
     outcome::Result as Is,
 };
 use crate::{
-    api::auth::Credentials,
+    api::admission::Admission,
     machine::{Right, View},
-    net::identity::Origin,
+    node::Enforcement,
     storage::rocks::RocksEngine,
 };
 
@@ -73,13 +73,12 @@ impl Lease for Etcd {
         &self,
         request: Request<Streaming<LeaseKeepAliveRequest>>,
     ) -> Result<Response<KeepAlives>, Status> {
-        let (etcd, credentials) =
-            (self.clone(), request.extensions().get::<Credentials>().cloned());
-        let credentials = Arc::new(credentials.unwrap_or(Credentials::None));
-        let origin = request.extensions().get().copied();
+        let etcd = self.clone();
+        let admission = Arc::new(Admission::of(request.extensions()).clone());
         let renew = move |request: Result<LeaseKeepAliveRequest, Status>| {
-            let (etcd, credentials) = (etcd.clone(), Arc::clone(&credentials));
-            async move { etcd.renew(request?.id, &credentials, origin).await }
+            let etcd = etcd.clone();
+            let admission = Arc::clone(&admission);
+            async move { etcd.renew(request?.id, &admission).await }
         };
         let answers = request.into_inner().map(renew).buffered(RENEWALS_AT_ONCE);
         // The stream ends after the first error.
@@ -111,20 +110,21 @@ impl Lease for Etcd {
             answer.granted_ttl = time.granted_ttl_s;
             if keys {
                 let view = self.read().await?;
+                let requester = etcd.requester.clone();
                 let read = move || {
                     let keys = view.lease_keys(id)?;
                     // The lease may have ended since the leader told its time.
                     let exists = !keys.is_empty() || view.lease(id)?.is_some();
-                    Ok(etcd.requester.may_see(view.auth(), &keys).map(|()| exists.then_some(keys)))
+                    Ok(requester.may_see(view.auth(), &keys).map(|()| exists.then_some(keys)))
                 };
-                match self.scan(read).await?.map_err(|refused| self.refused(refused))? {
+                match etcd.scan(read).await?.map_err(|refused| self.refused(refused))? {
                     Some(keys) => answer.keys = keys,
                     None => (answer.ttl, answer.granted_ttl) = (NO_TTL, 0),
                 }
             }
         }
         answer.header = Some(self.header_now()?);
-        self.answer(answer)
+        etcd.answer(answer)
     }
 
     async fn lease_leases(
@@ -133,16 +133,17 @@ impl Lease for Etcd {
     ) -> Result<Response<LeaseLeasesResponse>, Status> {
         let etcd = self.for_request(&request);
         let view = self.read().await?;
+        let checking = etcd.clone();
         let read = move || {
             let leases = view.leases()?;
             // As in etcd, the list is refused as a whole.
             let checked =
-                leases.iter().try_for_each(|it| etcd.check_lease(&view, Right::Read, it.id));
+                leases.iter().try_for_each(|it| checking.check_lease(&view, Right::Read, it.id));
             Ok(checked.map(|()| leases))
         };
-        let leases = self.scan(read).await??;
+        let leases = etcd.scan(read).await??;
         let leases = leases.iter().map(|lease| LeaseStatus { id: lease.id }).collect();
-        self.answer(LeaseLeasesResponse { header: Some(self.header_now()?), leases })
+        etcd.answer(LeaseLeasesResponse { header: Some(self.header_now()?), leases })
     }
 }
 
@@ -196,16 +197,15 @@ impl Etcd {
     async fn renew(
         &self,
         id: i64,
-        credentials: &Credentials,
-        origin: Option<Origin>,
+        admission: &Admission,
     ) -> Result<LeaseKeepAliveResponse, Status> {
-        if self.handle().auth_stamp() != 0 {
+        if self.handle().enforcement() != Enforcement::Off {
             let check = |etcd: &Self| {
                 etcd.check_user()?;
                 etcd.check_lease(&etcd.view()?, Right::Write, id)
             };
             let path = "/etcdserverpb.Lease/LeaseKeepAlive";
-            self.check_message(path, credentials, origin, check).await?;
+            self.check_message(path, admission, check).await?;
         }
         let time = self.handle().keep_lease_alive(id).await;
         let time = time.map_err(|rejected| self.rejected(rejected))?;

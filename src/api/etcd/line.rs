@@ -242,7 +242,7 @@ impl Etcd {
         request: RangeRequest,
     ) -> Result<(Option<KeyValue>, u64), Status> {
         let max_bytes = self.shared.limits.max_response_bytes;
-        let slot = self.shared.reads.line_slot().await;
+        let slot = self.reads().line_slot().await;
         let answer = self.read_with(slot, move || Ok(view.range(&request, max_bytes))).await?;
         let answer = self.ruled(answer)?;
         let revision = answer.header.map_or(0, |header| header.revision);
@@ -280,11 +280,12 @@ impl Etcd {
         place: &QueueEntry,
         since: u64,
     ) -> Result<i64, Status> {
-        let watch = self.handle().watch();
-        let (control, mut notices) = watch.map_err(|rejected| self.rejected(rejected))?;
+        let (control, mut notices, _stream_place) = self.watch_stream()?;
+        let mut watch_places = Vec::new();
         for (number, key) in [(BEFORE, before), (OWN, place.key.clone())] {
             let start_revision = since.saturating_add(1);
             let spec = Spec { key, start_revision, no_put: true, ..Spec::default() };
+            watch_places.push(self.requester.client().reserve_watch(spec.bytes())?);
             control.open(number, spec).await;
         }
         loop {

@@ -1,9 +1,6 @@
 //! The Lock service: locks that are held until they are released or their lease ends.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
-use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
@@ -12,6 +9,7 @@ use super::{
     line::{self, LEASE_TTL_S, QueueEntry, Taken, Waited},
     status::{self, Error},
 };
+use crate::api::budget::{Reservation, Resource};
 use crate::proto::{
     command::Op,
     etcdserverpb::{DeleteRangeRequest, ResponseHeader},
@@ -64,8 +62,7 @@ impl Etcd {
         expired: &'static str,
     ) -> Result<(QueueEntry, ResponseHeader), Status> {
         self.may_queue(&line::prefix(&name)).map_err(line::of_own_client)?;
-        let turn = Arc::clone(&self.shared.waits).try_acquire_owned();
-        let turn = turn.map_err(|_| Error::TooManyRequests)?;
+        let turn = self.requester.client().reserve(Resource::LockWaits, 1)?;
         let given_up = CancellationToken::new();
         let etcd = self.clone();
         let waiting = LockWait { etcd, given_up: given_up.clone(), expired, _turn: turn };
@@ -90,7 +87,7 @@ struct LockWait {
     /// Cancelled when the caller is gone.
     given_up: CancellationToken,
     expired: &'static str,
-    _turn: OwnedSemaphorePermit,
+    _turn: Reservation,
 }
 
 impl LockWait {

@@ -132,8 +132,8 @@ impl<T> PieceSender<T> {
 
     /// Waits for the memory of a sort in files.
     pub(super) fn reserve_for_sort(&mut self) -> AnswerMemory {
-        let reads = self.etcd.shared.reads.clone();
-        self.wait(reads.memory_later(SORT_BYTES))
+        let etcd = self.etcd.clone();
+        self.wait(etcd.reads().memory_later(SORT_BYTES))
     }
 
     fn confirm_grant(&mut self) -> Result<(), Status> {
@@ -149,7 +149,9 @@ impl<T> PieceSender<T> {
             let requester = etcd.requester.renewed(etcd.handle());
             let checked = etcd.may_query(&requester, &view, query);
             // A change of any user between these two steps would refuse the requester as outdated.
-            if checked.is_ok() || requester == etcd.requester.renewed(etcd.handle()) {
+            if checked.is_ok()
+                || requester.caller() == etcd.requester.renewed(etcd.handle()).caller()
+            {
                 return checked.map(drop);
             }
         }

@@ -5,6 +5,8 @@ use axum::{
     http::{HeaderMap, Method as HttpMethod, Version, header::CONTENT_TYPE},
 };
 
+use crate::api::admission::Subject;
+
 /// Duration of a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Duration {
@@ -80,6 +82,8 @@ const fn for_admins(method: Method) -> Method {
     Method { needs: Needs::Admin, ..method }
 }
 
+const STATUS: &str = "/etcdserverpb.Maintenance/Status";
+
 /// Call of a method that is not supported.
 const OTHER: Method = for_learners(brief("other"));
 
@@ -103,7 +107,7 @@ pub(super) const METHODS: &[Method] = &[
     for_users(brief("/etcdserverpb.Cluster/MemberList")),
     for_admins(brief("/etcdserverpb.Cluster/MemberPromote")),
     for_users(brief("/etcdserverpb.Maintenance/Alarm")),
-    for_users(for_learners(brief("/etcdserverpb.Maintenance/Status"))),
+    for_users(for_learners(brief(STATUS))),
     for_admins(waiting("/etcdserverpb.Maintenance/Defragment")),
     for_admins(waiting("/etcdserverpb.Maintenance/Hash")),
     for_admins(waiting("/etcdserverpb.Maintenance/HashKV")),
@@ -158,6 +162,12 @@ impl Method {
     /// errors.
     pub(crate) fn is_own_client(self) -> bool {
         self.path.starts_with("/v3lockpb.") || self.path.starts_with("/v3electionpb.")
+    }
+
+    /// Returns what the answer to a call is about.
+    pub(in crate::api) fn subject(self) -> Subject {
+        let is_about_member = self.needs == Needs::Nothing || self.path == STATUS || self == OTHER;
+        if is_about_member { Subject::Member } else { Subject::Cluster }
     }
 
     /// Returns the method at this path.

@@ -5,6 +5,7 @@
 //! to its service. `Etcd` implements all services.
 
 mod auth;
+mod calls;
 mod checks;
 mod cluster;
 mod election;
@@ -26,34 +27,37 @@ mod request_body;
 mod services;
 mod snapshot;
 pub mod status;
+mod stream_end;
 mod unary;
 mod watch;
 mod watch_body;
+mod watch_ids;
 mod watch_response;
 
 use std::sync::Arc;
 
-use axum::{body::Body, extract::Request, http::HeaderMap, response::Response};
+use axum::{body::Body, http::HeaderMap, response::Response};
 use futures_util::{StreamExt as _, stream};
 use http_body_util::{BodyExt as _, BodyStream, StreamBody};
 use prost::Message;
 use slog::Logger;
 use tokio::{runtime, sync::Semaphore};
-use tonic::{Code, Status, codegen::Service as _, service::Routes};
+use tonic::{Code, Status};
 
 pub use super::etcd::maintenance::{ETCD_VERSION, cluster_version};
-pub(super) use super::etcd::methods::{Duration, Method, Needs};
 pub(super) use super::etcd::{
+    calls::Calls,
     large_answer::LargeAnswer,
+    methods::{Duration, Method, Needs},
     unary::{GRPC, HEAD_BYTES, message_head},
 };
 use super::{
     Limits,
-    auth::{Credentials, Denials, Identities, ReadGrant, Requester, Unidentified},
-    etcd::{
-        hashes::RecentHashes, kv::Kv, meter::Meters, replay::Replay, request_body::Bodies,
-        status::Error,
-    },
+    admission::Admission,
+    audit::AuditLine,
+    auth::{Denials, Identities, Lapse, ReadGrant, Requester, Unidentified},
+    budget::{Exhausted, Reservation, Resource},
+    etcd::{hashes::RecentHashes, replay::Replay, status::Error},
     reads::{AnswerMemory, NoRoom, ReadSlot, Reads, stop_node},
 };
 use crate::{
@@ -61,8 +65,10 @@ use crate::{
     machine::{Ruled, View},
     metrics::Metrics,
     net::body_guard::holding,
-    node::Handle,
-    proto::{Refused, command::Op, etcdserverpb::ResponseHeader, outcome::Result as Is},
+    node::{Handle, WatchControl, WatchNotices},
+    proto::{
+        Caller, Outcome, Refused, command::Op, etcdserverpb::ResponseHeader, outcome::Result as Is,
+    },
     storage::rocks::RocksEngine,
 };
 
@@ -87,12 +93,9 @@ struct GrpcState {
     limits: Limits,
     metrics: Metrics,
     logger: Logger,
-    reads: Reads,
     identities: Identities,
     denials: Denials,
     snapshots: Arc<Semaphore>,
-    /// Limits the waits for locks and elections, to as many as there may be long-running calls.
-    waits: Arc<Semaphore>,
     /// Allows one rewrite of the data at a time.
     reclaiming: Arc<Semaphore>,
     hashes: RecentHashes,
@@ -103,6 +106,10 @@ struct GrpcState {
 impl Etcd {
     fn handle(&self) -> &Handle {
         &self.shared.handle
+    }
+
+    fn reads(&self) -> &Reads {
+        self.requester.client().reads()
     }
 
     /// Returns whether the member was started with etcd's command line.
@@ -117,14 +124,24 @@ impl Etcd {
 
     /// Returns the same services, acting for the user of a request.
     fn for_request<T>(&self, request: &tonic::Request<T>) -> Self {
-        // Without an identity, the request has no permissions.
-        self.acting_for(request.extensions().get().cloned().unwrap_or_default())
+        let admission = request.extensions().get::<Admission>();
+        // The services themselves act for nobody.
+        self.acting_for(admission.map_or(&self.requester, |it| &it.requester).clone())
     }
 
-    /// Returns the user with these credentials.
-    async fn identify(&self, credentials: &Credentials) -> Result<Requester, Status> {
-        let identified = self.shared.identities.identify(credentials).await;
-        identified.map_err(|why| self.unidentified(why))
+    /// Opens a stream of watches within the client's budget.
+    fn watch_stream(&self) -> Result<(WatchControl, WatchNotices, Reservation), Status> {
+        let place = self.requester.client().reserve(Resource::WatchStreams, 1)?;
+        let opened = self.handle().watch();
+        let (control, notices) = opened.map_err(|rejected| self.rejected(rejected))?;
+        Ok((control, notices, place))
+    }
+
+    fn lapsed(&self, lapse: Lapse) -> Status {
+        match lapse {
+            Lapse::Unidentified(why) => self.unidentified(why),
+            Lapse::Refused(refused) => self.refused(refused),
+        }
     }
 
     fn unidentified(&self, why: Unidentified) -> Status {
@@ -172,7 +189,12 @@ impl Etcd {
 
     /// Submits a command. Returns its result, and the store's revision after it.
     async fn submit(&self, op: Op) -> Result<(Is, u64), Status> {
-        let submitted = self.handle().submit_for(self.requester.caller(), op).await;
+        // The state machine would refuse it, but only after it has taken room in every log.
+        if self.requester.client().is_stranger() {
+            Box::pin(self.catch_up()).await?;
+            self.check_user()?;
+        }
+        let submitted = self.submit_audited(self.requester.caller(), op).await;
         let outcome = submitted.map_err(|rejected| {
             self.shared.metrics.proposals_failed.inc();
             self.rejected(rejected)
@@ -184,6 +206,16 @@ impl Etcd {
             Some(result) => Ok((result, outcome.store_revision)),
             None => Err(status::unexpected(&outcome)),
         }
+    }
+
+    /// Submits a command, and logs it if it is an administrative one.
+    async fn submit_audited(&self, caller: Option<Caller>, op: Op) -> Result<Outcome, Rejected> {
+        let line = AuditLine::begin(&self.shared.logger, &self.requester, &op);
+        let submitted = self.handle().submit_for(caller, op).await;
+        if let Some(line) = line {
+            line.finish(&submitted);
+        }
+        submitted
     }
 
     /// Returns a linearizable view: it shows everything acknowledged before this call.
@@ -234,7 +266,7 @@ impl Etcd {
         &self,
         read: impl FnOnce() -> Result<T, Fatal> + Send + 'static,
     ) -> Result<T, Status> {
-        self.read_with(self.shared.reads.scan_slot().await, read).await
+        self.read_with(self.reads().scan_slot().await, read).await
     }
 
     /// Runs a slow read on a blocking thread.
@@ -248,7 +280,7 @@ impl Etcd {
 
     /// Reserves memory to keep a response until it is sent, if it needs any.
     fn memory_for(&self, answer: &impl Message) -> Result<Option<AnswerMemory>, Status> {
-        let memory = self.shared.reads.memory(answer.encoded_len());
+        let memory = self.reads().memory(answer.encoded_len());
         memory.map_err(|NoRoom| Error::TooManyRequests.into())
     }
 
@@ -274,155 +306,9 @@ impl Etcd {
     }
 }
 
-/// Answers gRPC calls. Clones share their state.
-#[derive(Debug, Clone)]
-pub(super) struct Calls {
-    etcd: Etcd,
-    bodies: Bodies,
-    kv: Kv,
-    meters: Meters,
-    /// The other services. Their calls are rare, or few and long-lived.
-    routes: Routes,
-}
-
-impl Calls {
-    pub(super) fn new(
-        handle: Handle,
-        limits: Limits,
-        reads: Reads,
-        metrics: Metrics,
-        logger: Logger,
-    ) -> Self {
-        let waits = limits.max_lasting.min(Semaphore::MAX_PERMITS);
-        let identities = Identities::new(handle.clone(), limits.authentication.clone());
-        let denials = Denials::new(metrics.clone(), logger.clone());
-        let etcd = Etcd {
-            requester: Requester::default(),
-            shared: Arc::new(GrpcState {
-                replay: limits.is_etcd.then(|| Replay::follow(handle.clone())),
-                handle,
-                limits,
-                metrics,
-                logger,
-                reads,
-                identities,
-                denials,
-                snapshots: Arc::new(Semaphore::new(snapshot::MAX_SNAPSHOTS)),
-                waits: Arc::new(Semaphore::new(waits)),
-                reclaiming: Arc::new(Semaphore::new(1)),
-                hashes: RecentHashes::default(),
-            }),
-        };
-        let most = services::max_message_bytes(&etcd);
-        let bodies = Bodies::new(&etcd.shared.limits, most);
-        let kv = Kv { etcd: etcd.clone(), max_request_bytes: most };
-        let routes = services::routes(&etcd, most);
-        let meters = Meters::new(&etcd.shared.metrics);
-        Self { etcd, bodies, kv, meters, routes }
-    }
-
-    /// Returns the log of denied requests, which all protocols share.
-    pub(super) fn denials(&self) -> Denials {
-        self.etcd.shared.denials.clone()
-    }
-
-    /// Returns whether permissions are enforced.
-    pub(super) fn is_auth_enabled(&self) -> bool {
-        self.etcd.handle().auth_stamp() != 0
-    }
-
-    /// Answers one call.
-    pub(super) async fn answer(&self, method: Method, mut request: Request) -> Response {
-        let Some(meter) = self.meters.start(method) else {
-            return refusal(Status::unimplemented(format!(
-                "unknown method {:.200}",
-                request.uri().path()
-            )));
-        };
-        if let Some(replay) = &self.etcd.shared.replay
-            && let Err(status) = replay.ended(self.etcd.handle().request_timeout()).await
-        {
-            return meter.follow(refusal(status));
-        }
-        let leadership = self.etcd.handle().leadership();
-        if leadership.learner && !method.for_learners {
-            return meter.follow(refusal(Error::NotForLearner.into()));
-        }
-        let needs_leader = leader::is_required(request.headers());
-        if needs_leader && !Box::pin(self.etcd.handle().finds_leader()).await {
-            return meter.follow(refusal(self.etcd.no_leader()));
-        }
-        let origin = request.extensions().get().copied();
-        let requester = match self.admit(method, &mut request).await {
-            Ok(requester) => requester,
-            Err(status) => {
-                let requester = request.extensions_mut().remove().unwrap_or_default();
-                self.etcd.note_denial(method.path, &requester, origin, &status);
-                return meter.follow(refusal(status));
-            }
-        };
-        let (body, counters) = (std::mem::take(request.body_mut()), Arc::clone(&meter.counters));
-        let (body, memory) = self.bodies.bound(body, method.client_streams, counters);
-        *request.body_mut() = body;
-        let response = match method.path.starts_with(kv::PREFIX) {
-            true => {
-                let answered = self.kv.answer(method.path, request, requester.clone()).await;
-                answered.unwrap_or_else(|status| {
-                    self.etcd.note_denial(method.path, &requester, origin, &status);
-                    refusal(status)
-                })
-            }
-            false => {
-                let Ok(response) = self.routes.clone().call(request).await;
-                if let Some(status) = Status::from_header_map(response.headers()) {
-                    self.etcd.note_denial(method.path, &requester, origin, &status);
-                }
-                encoded_aside(response.map(Body::new)).await
-            }
-        };
-        // The memory for the request body is in use until here.
-        drop(memory);
-        if needs_leader && method.duration == Duration::Stream {
-            let handle = self.etcd.handle().clone();
-            return meter.follow(response.map(|body| leader::while_led(body, handle)));
-        }
-        meter.follow(response)
-    }
-}
-
-impl Calls {
-    /// Identifies the user who sent a call, and checks what the method needs from everybody. Puts the
-    /// user into the extensions of the request. The messages of a stream are checked one by one, so
-    /// its extensions get the credentials.
-    async fn admit(&self, method: Method, request: &mut Request) -> Result<Requester, Status> {
-        if method.client_streams {
-            let credentials = Credentials::of_call(request.headers(), request.extensions());
-            request.extensions_mut().insert(credentials);
-            return Ok(Requester::default());
-        }
-        let handle = self.etcd.handle();
-        if handle.auth_stamp() == 0 || method.needs == Needs::Nothing {
-            return Ok(Requester::default());
-        }
-        // Boxed, so that it does not enlarge the future of every call.
-        Box::pin(async {
-            let credentials = Credentials::of_call(request.headers(), request.extensions());
-            let identified = self.etcd.identify(&credentials).await;
-            let requester = identified.map_err(|status| match method.is_own_client() {
-                true => line::of_own_client(status),
-                false => status,
-            })?;
-            let (auth, caller) = (handle.auth(), requester.caller());
-            let checked = match method.needs {
-                Needs::Admin => auth.check_admin(caller.as_ref()),
-                Needs::User => auth.check_caller(caller.as_ref()),
-                Needs::Nothing | Needs::Service => Ok(()),
-            };
-            request.extensions_mut().insert(requester.clone());
-            checked.map_err(|refused| self.etcd.refused(refused))?;
-            Ok(requester)
-        })
-        .await
+impl From<Exhausted> for Status {
+    fn from(Exhausted: Exhausted) -> Self {
+        Error::TooManyRequests.into()
     }
 }
 

@@ -97,7 +97,8 @@ impl Gatherer<'_> {
         view: &View<RocksEngine>,
         request: &RangeRequest,
     ) -> Ruled<RangeResponse> {
-        let reads = self.sender.etcd.shared.reads.clone();
+        let etcd = self.sender.etcd.clone();
+        let reads = etcd.reads();
         let mut reserved = None;
         loop {
             let scanning = self.sender.wait(reads.scan_slot());

@@ -11,20 +11,17 @@ use axum::body::{Body, HttpBody};
 use bytes::Bytes;
 use hyper::body::Frame;
 use parking_lot::Mutex;
-use tokio::{
-    sync::{OwnedSemaphorePermit, Semaphore},
-    time::{Instant, Sleep, sleep_until},
-};
+use tokio::time::{Instant, Sleep, sleep_until};
 use tonic::Status;
 
 use super::status::Error;
 use crate::{
-    api::{Limits, body_timeout},
+    api::{
+        Limits, body_timeout,
+        budget::{Client, Reservation, Resource},
+    },
     metrics::MethodCounters,
 };
-
-/// Unit in which the memory of bodies is counted, in bytes.
-const UNIT_BYTES: usize = 1 << 10;
 
 /// Size of the header of a gRPC message: the compression flag and the length.
 const MESSAGE_HEAD_BYTES: usize = 5;
@@ -32,19 +29,16 @@ const MESSAGE_HEAD_BYTES: usize = 5;
 /// Maximum expansion of gzip: the number of bytes that one compressed byte can become.
 const MAX_GZIP_RATIO: usize = 1032;
 
-/// Limits on the bodies of all calls together. Clones share them.
+/// Limits on the body of each call.
 #[derive(Debug, Clone)]
 pub(super) struct Bodies {
-    memory: Arc<Semaphore>,
     max_message_bytes: usize,
     idle_timeout: Duration,
 }
 
 impl Bodies {
     pub(super) fn new(limits: &Limits, max_message_bytes: usize) -> Self {
-        let units = (limits.body_memory_bytes / UNIT_BYTES).clamp(1, Semaphore::MAX_PERMITS);
-        let memory = Arc::new(Semaphore::new(units));
-        Self { memory, max_message_bytes, idle_timeout: limits.body_idle_timeout }
+        Self { max_message_bytes, idle_timeout: limits.body_idle_timeout }
     }
 
     /// Returns a body that enforces the limits, and its share of the memory, which is held until
@@ -54,14 +48,16 @@ impl Bodies {
     pub(super) fn bound(
         &self,
         body: Body,
+        client: &Client,
         streams: bool,
         counters: Arc<MethodCounters>,
     ) -> (Body, BodyMemory) {
-        let held = BodyMemory { pool: Arc::clone(&self.memory), held: Arc::default() };
+        let held = Arc::new(Mutex::new(client.reservation(Resource::GrpcBodyBytes)));
         let body = Body::new(Bounded {
             body,
             counters,
-            memory: held.clone(),
+            memory: Arc::clone(&held),
+            releases: streams && !client.is_stranger(),
             max_message_bytes: self.max_message_bytes,
             idle_timeout: self.idle_timeout,
             streams,
@@ -71,53 +67,14 @@ impl Bodies {
             head: [0; MESSAGE_HEAD_BYTES],
             in_head: 0,
             missing: 0,
-            counted: 0,
             received: 0,
         });
         (body, held)
     }
 }
 
-/// Memory that a body has reserved.
-#[derive(Debug, Clone)]
-pub(super) struct BodyMemory {
-    pool: Arc<Semaphore>,
-    // A lock, because the body changes the reservation while its call holds it.
-    held: Arc<Mutex<Held>>,
-}
-
-#[derive(Debug, Default)]
-struct Held {
-    bytes: usize,
-    permit: Option<OwnedSemaphorePermit>,
-}
-
-impl BodyMemory {
-    /// Reduces the reservation to `bytes`, after earlier messages were consumed.
-    fn shrink(&self, bytes: usize) {
-        let mut held = self.held.lock();
-        held.bytes = held.bytes.min(bytes);
-        let needs = held.bytes.div_ceil(UNIT_BYTES);
-        if let Some(permit) = &mut held.permit {
-            drop(permit.split(permit.num_permits().saturating_sub(needs)));
-        }
-    }
-
-    fn grow(&self, bytes: usize) -> Result<(), Status> {
-        let mut held = self.held.lock();
-        held.bytes = held.bytes.saturating_add(bytes);
-        let has = held.permit.as_ref().map_or(0, OwnedSemaphorePermit::num_permits);
-        let needs = held.bytes.div_ceil(UNIT_BYTES).saturating_sub(has);
-        let more = Arc::clone(&self.pool)
-            .try_acquire_many_owned(u32::try_from(needs).unwrap_or(u32::MAX))
-            .map_err(|_| Error::TooManyRequests)?;
-        match &mut held.permit {
-            Some(permit) => permit.merge(more),
-            none => *none = Some(more),
-        }
-        Ok(())
-    }
-}
+/// Memory that a body has reserved. A lock, because the body changes it while its call holds it.
+pub(super) type BodyMemory = Arc<Mutex<Reservation>>;
 
 /// Body that enforces the limits while it is read.
 struct Bounded {
@@ -125,6 +82,9 @@ struct Bounded {
     /// Counts the messages for the metrics.
     counters: Arc<MethodCounters>,
     memory: BodyMemory,
+    /// Whether consumed messages stop counting. tonic's decoder keeps a buffer of the size of the
+    /// largest, so those of a stranger count until the stream ends.
+    releases: bool,
     max_message_bytes: usize,
     idle_timeout: Duration,
     /// Whether the client may send any number of messages, with any time between them.
@@ -142,8 +102,6 @@ struct Bounded {
     in_head: usize,
     /// Missing bytes of the current message, without its header.
     missing: usize,
-    /// Memory that the current message takes so far, in bytes.
-    counted: usize,
     /// Received bytes of the current message.
     received: usize,
 }
@@ -156,7 +114,6 @@ impl Bounded {
             let most = if is_head { MESSAGE_HEAD_BYTES - self.in_head } else { self.missing };
             let (taken, rest) = data.split_at(most.min(data.len()));
             data = rest;
-            self.counted = self.counted.saturating_add(taken.len());
             self.received = self.received.saturating_add(taken.len());
             if is_head {
                 self.head[self.in_head..][..taken.len()].copy_from_slice(taken);
@@ -165,27 +122,34 @@ impl Bounded {
                 self.missing -= taken.len();
             }
             if is_head && self.in_head == MESSAGE_HEAD_BYTES {
-                let unpacked = self.begin()?;
-                self.counted = self.counted.saturating_add(unpacked);
-                more = more.saturating_add(unpacked);
+                self.begin()?;
             }
             if self.in_head == MESSAGE_HEAD_BYTES && self.missing == 0 {
+                more = more.saturating_add(self.unpacked_bytes());
                 self.in_head = 0;
-                (self.counted, self.received) = (0, 0);
+                self.received = 0;
                 self.waited = Duration::ZERO;
             }
         }
-        self.memory.grow(more)
+        self.memory.lock().grow(more).map_err(|_| Error::TooManyRequests.into())
     }
 
-    /// Begins a message whose header is complete. Returns the bytes that it may take in addition to
-    /// its received size, because it is compressed.
+    /// Returns the bytes that the complete message may take in addition to its received size. tonic
+    /// decompresses nothing before a message is complete (`decode_chunk` in `codec/decode.rs`).
+    fn unpacked_bytes(&self) -> usize {
+        let is_compressed = self.head[0] != 0;
+        let packed = if is_compressed { self.received - MESSAGE_HEAD_BYTES } else { 0 };
+        packed.saturating_mul(MAX_GZIP_RATIO).min(self.max_message_bytes)
+    }
+
+    /// Begins a message whose header is complete.
     ///
     /// # Errors
     /// When the message is too large.
-    fn begin(&mut self) -> Result<usize, Status> {
-        let [flag, length @ ..] = self.head;
-        let (bytes, most) = (u32::from_be_bytes(length) as usize, self.max_message_bytes);
+    fn begin(&mut self) -> Result<(), Status> {
+        let [_, length @ ..] = self.head;
+        let bytes = u32::from_be_bytes(length) as usize;
+        let most = self.max_message_bytes;
         if bytes > most {
             return Err(Status::resource_exhausted(format!(
                 "the message is {bytes} bytes, over the limit of {most}; send less at once, or \
@@ -194,8 +158,7 @@ impl Bounded {
         }
         self.counters.received.add(bytes);
         self.missing = bytes;
-        let compressed = flag != 0;
-        Ok(if compressed { bytes.saturating_mul(MAX_GZIP_RATIO).min(most) } else { 0 })
+        Ok(())
     }
 
     /// Returns whether the client has sent nothing for too long, or sends too slowly. Call this
@@ -227,9 +190,9 @@ impl HttpBody for Bounded {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        if self.streams {
+        if self.releases {
             // The call reads on only after it has consumed all complete messages.
-            self.memory.shrink(self.counted);
+            self.memory.lock().shrink_to(self.received);
         }
         let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(cx) else {
             if self.stands_still(cx) {
@@ -266,16 +229,22 @@ mod tests {
     use http_body_util::BodyExt as _;
 
     use super::*;
+    use crate::api::budget::Budget;
 
-    fn counters() -> Arc<MethodCounters> {
-        crate::metrics::CallCounters::default().method("/a/B", "unary")
+    /// Bodies of one client.
+    struct ClientBodies(Bodies, Client);
+
+    impl ClientBodies {
+        fn bound(&self, body: Body, streams: bool) -> (Body, BodyMemory) {
+            let counters = crate::metrics::CallCounters::default().method("/a/B", "unary");
+            self.0.bound(body, &self.1, streams, counters)
+        }
     }
 
-    fn bodies(memory_bytes: usize) -> Bodies {
-        let idle = Duration::from_millis(50);
-        let limits =
-            Limits { body_memory_bytes: memory_bytes, body_idle_timeout: idle, ..Limits::new(1) };
-        Bodies::new(&limits, 1000)
+    fn bodies(body_memory_bytes: usize) -> ClientBodies {
+        let body_idle_timeout = Duration::from_millis(50);
+        let limits = Limits { body_memory_bytes, body_idle_timeout, ..Limits::new(1) };
+        ClientBodies(Bodies::new(&limits, 1000), Budget::new(&limits).client_at(1))
     }
 
     /// Returns a message of `bytes` bytes, in pieces.
@@ -306,35 +275,35 @@ mod tests {
     async fn a_message_over_the_size_limit_is_refused() {
         let bodies = bodies(1 << 20);
         for pieces in [1, 3, 500] {
-            let (body, _held) = bodies.bound(message(1000, pieces), false, counters());
+            let (body, _held) = bodies.bound(message(1000, pieces), false);
             assert_eq!(code_of(body).await, None);
-            let (body, _held) = bodies.bound(message(1001, pieces), false, counters());
+            let (body, _held) = bodies.bound(message(1001, pieces), false);
             assert_eq!(code_of(body).await, Some(Code::ResourceExhausted));
         }
     }
 
     #[tokio::test]
     async fn memory_is_bounded_and_given_back() {
-        let bodies = bodies(2 * UNIT_BYTES);
-        let (first, held) = bodies.bound(message(1000, 4), false, counters());
+        let bodies = bodies(2_048);
+        let (first, held) = bodies.bound(message(1000, 4), false);
         assert_eq!(code_of(first).await, None);
-        let (second, _) = bodies.bound(message(1000, 1), false, counters());
+        let (second, _) = bodies.bound(message(1000, 1), false);
         assert_eq!(code_of(second).await, None);
-        let (third, other) = bodies.bound(message(1000, 1), false, counters());
-        let (fourth, _) = bodies.bound(message(1000, 1), false, counters());
+        let (third, other) = bodies.bound(message(1000, 1), false);
+        let (fourth, _) = bodies.bound(message(1000, 1), false);
         assert_eq!(code_of(third).await, None);
         assert_eq!(code_of(fourth).await, Some(Code::ResourceExhausted));
         drop((held, other));
-        let (again, _) = bodies.bound(message(1000, 1), false, counters());
+        let (again, _) = bodies.bound(message(1000, 1), false);
         assert_eq!(code_of(again).await, None);
     }
 
     #[tokio::test]
     async fn a_stalled_message_times_out() {
         let silent = || Body::from_stream(stream::pending::<io::Result<Bytes>>());
-        let (body, _held) = bodies(1 << 20).bound(silent(), false, counters());
+        let (body, _held) = bodies(1 << 20).bound(silent(), false);
         assert_eq!(code_of(body).await, Some(Code::DeadlineExceeded));
-        let (body, _held) = bodies(1 << 20).bound(silent(), true, counters());
+        let (body, _held) = bodies(1 << 20).bound(silent(), true);
         let waited = tokio::time::timeout(Duration::from_millis(200), code_of(body)).await;
         assert!(waited.is_err(), "a stream may be silent");
     }
@@ -348,8 +317,7 @@ mod tests {
                 Some((io::Result::Ok(Bytes::from_static(b"x")), ()))
             });
             let slow = futures_util::StreamExt::chain(head, trickle);
-            let (body, _held) =
-                bodies(1 << 20).bound(Body::from_stream(Box::pin(slow)), streams, counters());
+            let (body, _held) = bodies(1 << 20).bound(Body::from_stream(Box::pin(slow)), streams);
             let given_up = tokio::time::timeout(Duration::from_secs(3), code_of(body)).await;
             assert_eq!(given_up, Ok(Some(Code::DeadlineExceeded)));
         }
@@ -359,13 +327,13 @@ mod tests {
     async fn a_stream_that_stalls_within_a_message_times_out() {
         let half = stream::iter([io::Result::Ok(Bytes::from_static(&[0, 0, 0, 0, 9, b'x']))]);
         let half = futures_util::StreamExt::chain(half, stream::pending());
-        let (body, _held) = bodies(1 << 20).bound(Body::from_stream(half), true, counters());
+        let (body, _held) = bodies(1 << 20).bound(Body::from_stream(half), true);
         assert_eq!(code_of(body).await, Some(Code::DeadlineExceeded));
     }
 
     #[tokio::test]
     async fn a_stream_holds_memory_for_the_message_in_progress() {
-        let bodies = bodies(2 * UNIT_BYTES);
+        let bodies = bodies(2_048);
         let mut frames = Vec::new();
         for _ in 0..10 {
             let mut body = message(1000, 2);
@@ -373,18 +341,25 @@ mod tests {
                 frames.push(frame.map(|frame| frame.into_data().expect("data")));
             }
         }
-        let (body, held) = bodies.bound(Body::from_stream(stream::iter(frames)), true, counters());
+        let (body, held) = bodies.bound(Body::from_stream(stream::iter(frames)), true);
         assert_eq!(code_of(body).await, None);
-        assert_eq!(held.held.lock().bytes, 0);
+        assert_eq!(held.lock().amount(), 0);
+    }
+
+    #[tokio::test]
+    async fn an_incomplete_compressed_message_holds_only_what_has_arrived() {
+        let (body, held) = bodies(1 << 20).bound(Body::from(vec![1, 0, 0, 0, 99, b'x']), false);
+        assert_eq!(code_of(body).await, None);
+        assert_eq!(held.lock().amount(), 6);
     }
 
     #[tokio::test]
     async fn a_compressed_message_reserves_memory_for_its_largest_uncompressed_size() {
-        let bodies = bodies(2 * UNIT_BYTES);
+        let bodies = bodies(2_048);
         let small = || Body::from(vec![1, 0, 0, 0, 1, b'x']);
-        let (first, _first) = bodies.bound(small(), false, counters());
-        let (second, _second) = bodies.bound(small(), false, counters());
-        let (third, _third) = bodies.bound(small(), false, counters());
+        let (first, _first) = bodies.bound(small(), false);
+        let (second, _second) = bodies.bound(small(), false);
+        let (third, _third) = bodies.bound(small(), false);
         assert_eq!(code_of(first).await, None);
         assert_eq!(code_of(second).await, None);
         assert_eq!(code_of(third).await, Some(Code::ResourceExhausted));

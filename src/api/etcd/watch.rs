@@ -1,7 +1,7 @@
 //! The Watch service: any number of watches on one stream.
 
 use std::{
-    collections::{HashMap, VecDeque},
+    collections::VecDeque,
     convert::Infallible,
     task::{Context, Poll},
 };
@@ -22,12 +22,13 @@ use super::{
     status::Error,
     unary::{GRPC, encoding},
     watch_body::WatchBody,
+    watch_ids::{State, Watch, WatchedRange, Watches},
     watch_response::{EncodedWatchResponse, fragments},
 };
 use crate::{
-    api::auth::Credentials,
-    net::identity::Origin,
-    node::{WatchControl, WatchNotices},
+    api::{admission::Admission, auth::Recheck, budget::Reservation},
+    machine::Right,
+    node::{Enforcement, WatchControl, WatchNotices},
     proto::{
         KeyRange,
         etcdserverpb::{
@@ -39,7 +40,7 @@ use crate::{
 };
 
 /// Path of the only call.
-const PATH: &str = "/etcdserverpb.Watch/Watch";
+pub(super) const PATH: &str = "/etcdserverpb.Watch/Watch";
 
 /// Watch id in responses for a watch that was not created, or for a whole stream.
 const NO_WATCH: i64 = -1;
@@ -86,20 +87,20 @@ impl WatchServer {
         let encoding = encoding(request.headers())?;
         let decoder = ProstCodec::<WatchResponse, WatchRequest>::default().decoder();
         let most = Some(self.max_request_bytes);
-        let origin = request.extensions().get().copied();
-        let credentials = request.extensions().get().cloned().unwrap_or(Credentials::None);
+        let admission = Admission::of(request.extensions()).clone();
+        let recheck = Recheck::new(self.etcd.shared.identities.clone(), &admission, false);
         let requests = Streaming::new_request(decoder, request.into_body(), encoding, most);
-        let etcd = self.etcd.clone();
-        let opened = etcd.handle().watch();
-        let (control, notices) = opened.map_err(|rejected| etcd.rejected(rejected))?;
+        let etcd = self.etcd.acting_for(admission.requester.clone());
+        let (control, notices, _place) = etcd.watch_stream()?;
         let watching = WatchSession {
             requests: Some(requests),
             control,
             notices,
             watches: Watches::default(),
             ready: VecDeque::new(),
-            credentials,
-            origin,
+            admission,
+            recheck,
+            _place,
             etcd,
         };
         // The consumer of the responses drives this stream (backpressure): while the client takes
@@ -127,9 +128,10 @@ struct WatchSession {
     watches: Watches,
     /// Responses that are sent before anything else.
     ready: VecDeque<EncodedWatchResponse>,
-    /// Credentials with which the client opened the stream.
-    credentials: Credentials,
-    origin: Option<Origin>,
+    /// Sender of the stream. Its credentials are checked for each new watch, as in etcd.
+    admission: Admission,
+    recheck: Recheck,
+    _place: Reservation,
     etcd: Etcd,
 }
 
@@ -148,11 +150,29 @@ impl WatchSession {
                     }
                 }
                 notice = self.notices.next() => match notice {
-                    Some(notice) => self.tell(notice),
+                    Some(notice) => {
+                        self.confirm_rights().await?;
+                        self.tell(notice);
+                    }
                     None => return Err(self.ended()),
-                }
+                },
+                () = self.recheck.until_due() => self.confirm_rights().await?,
             }
         }
+    }
+
+    /// Cancels the watches that the user may no longer have. Fails if there is no valid user any more.
+    async fn confirm_rights(&mut self) -> Result<(), Status> {
+        let confirmed = self.recheck.confirm().await.map_err(|lapse| self.etcd.lapsed(lapse));
+        let Some(auth) = confirmed? else { return Ok(()) };
+        let caller = self.recheck.requester().caller();
+        let may_read = |key: &[u8], range_end: &[u8]| {
+            auth.check(caller.as_ref(), Right::Read, key, range_end).is_ok()
+        };
+        for number in self.watches.deny_unless(may_read) {
+            self.control.cancel(number).await;
+        }
+        Ok(())
     }
 
     /// Returns the error for a stream that the hub has ended.
@@ -190,29 +210,33 @@ impl WatchSession {
         if !is_watchable(&spec) {
             return self.refuse(EMPTY_RANGE);
         }
+        let Ok(_place) = self.admission.client().reserve_watch(spec.bytes()) else {
+            return self.refuse(&text(Refusal::NodeFull));
+        };
+        let range =
+            WatchedRange { key: spec.key.clone(), range_end: spec.range_end.clone(), _place };
         let watch = Watch {
             id: create.watch_id,
             fragment: create.fragment,
             prev_kv: create.prev_kv,
-            cancelled: false,
+            state: State::Open,
         };
-        match self.watches.add(watch) {
+        match self.watches.add(watch, range) {
             Some(number) => self.control.open(number, spec).await,
             None => return self.refuse(DUPLICATE_ID),
         }
         Ok(())
     }
 
-    /// Checks that the user may read what a watch would show. As in etcd, a watch that was created
-    /// goes on when the permission is revoked.
+    /// Checks that the user may read what a watch would show.
     async fn check_permission(&self, create: &WatchCreateRequest) -> Result<(), Status> {
-        if self.etcd.handle().auth_stamp() == 0 || mutant!(WatchUnchecked) {
+        if self.etcd.handle().enforcement() == Enforcement::Off || mutant!(WatchUnchecked) {
             return Ok(());
         }
         let Spec { key, range_end, .. } = spec(create, 0);
         // The watch begins with later changes, so no read has to be confirmed.
         let check = |etcd: &Etcd| etcd.may_read(&etcd.view()?, &key, &range_end).map(drop);
-        self.etcd.check_message(PATH, &self.credentials, self.origin, check).await
+        self.etcd.check_message(PATH, &self.admission, check).await
     }
 
     /// Rejects an invalid watch. The stream continues.
@@ -260,8 +284,12 @@ impl WatchSession {
                 })
             }
             Notice::Cancelled { watch, revision } => {
-                self.watches.remove(watch).map(|Watch { id, .. }| WatchResponse {
+                self.watches.remove(watch).map(|Watch { id, state, .. }| WatchResponse {
                     canceled: true,
+                    cancel_reason: match state {
+                        State::Denied => go_error(&Error::PermissionDenied.into()),
+                        State::Open | State::Cancelled => String::new(),
+                    },
                     ..self.response(id, revision)
                 })
             }
@@ -269,7 +297,7 @@ impl WatchSession {
                 Some(self.response(NO_WATCH, revision))
             }
             Notice::Progress { watch, revision } => {
-                let watch = self.watches.get(watch).filter(|watch| !watch.cancelled);
+                let watch = self.watches.get(watch).filter(|watch| watch.state == State::Open);
                 watch.map(|Watch { id, .. }| self.response(id, revision))
             }
         };
@@ -277,7 +305,7 @@ impl WatchSession {
     }
 
     fn tell_events(&mut self, watch: i64, revision: u64, compacted: u64, events: &Events) {
-        let Some(Watch { id, fragment, prev_kv, cancelled: false }) = self.watches.get(watch)
+        let Some(Watch { id, fragment, prev_kv, state: State::Open }) = self.watches.get(watch)
         else {
             return;
         };
@@ -359,100 +387,9 @@ fn is_watchable(Spec { key, range_end, .. }: &Spec) -> bool {
     KeyRange::from_etcd(key, range_end).is_some()
 }
 
-/// Options of a watch.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Watch {
-    /// Id that the client knows.
-    id: i64,
-    fragment: bool,
-    prev_kv: bool,
-    /// Whether the client has cancelled the watch. Its id is free again.
-    cancelled: bool,
-}
-
-/// Watches of a stream. The hub identifies them by numbers that are never reused, because the
-/// client may reuse its ids.
-#[derive(Debug, Default)]
-struct Watches {
-    by_number: HashMap<i64, Watch>,
-    numbers: HashMap<i64, i64>,
-    next_number: i64,
-    next_id: i64,
-}
-
-impl Watches {
-    /// Adds a watch. Chooses its id if that is 0. Returns its number, or `None` when the id is
-    /// taken.
-    fn add(&mut self, mut watch: Watch) -> Option<i64> {
-        if watch.id == 0 {
-            while self.numbers.contains_key(&self.next_id) {
-                self.next_id += 1;
-            }
-            watch.id = self.next_id;
-            self.next_id += 1;
-        }
-        if self.numbers.contains_key(&watch.id) {
-            return None;
-        }
-        let number = self.next_number;
-        self.next_number += 1;
-        self.numbers.insert(watch.id, number);
-        self.by_number.insert(number, watch);
-        Some(number)
-    }
-
-    fn get(&self, number: i64) -> Option<Watch> {
-        self.by_number.get(&number).copied()
-    }
-
-    /// Marks a watch as cancelled, so that no more events are sent for it. Returns its number, or
-    /// `None` if no watch has this id.
-    fn cancel(&mut self, id: i64) -> Option<i64> {
-        let number = self.numbers.remove(&id)?;
-        if let Some(watch) = self.by_number.get_mut(&number) {
-            watch.cancelled = true;
-        }
-        Some(number)
-    }
-
-    fn remove(&mut self, number: i64) -> Option<Watch> {
-        let watch = self.by_number.remove(&number)?;
-        if !watch.cancelled {
-            self.numbers.remove(&watch.id);
-        }
-        Some(watch)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn watch(id: i64) -> Watch {
-        Watch { id, fragment: false, prev_kv: false, cancelled: false }
-    }
-
-    #[test]
-    fn generated_watch_ids_skip_those_in_use() {
-        let mut watches = Watches::default();
-        let mut add = |id| watches.add(watch(id));
-        let numbers = [add(1), add(0), add(0), add(0)].map(|number| number.expect("a free id"));
-        assert_eq!(add(1), None);
-        let ids = numbers.map(|number| watches.get(number).expect("a watch").id);
-        assert_eq!(ids, [1, 0, 2, 3]);
-    }
-
-    #[test]
-    fn a_cancelled_watch_id_can_be_reused_at_once() {
-        let mut watches = Watches::default();
-        let old = watches.add(watch(5)).expect("a free id");
-        assert_eq!(watches.cancel(5), Some(old));
-        assert_eq!(watches.cancel(5), None);
-        let new = watches.add(watch(5)).expect("free again");
-        assert!(new != old && watches.get(old).expect("not confirmed yet").cancelled);
-        assert_eq!(watches.remove(old).map(|watch| watch.id), Some(5));
-        assert_eq!(watches.cancel(5), Some(new), "the new one is still known");
-    }
 
     #[test]
     fn empty_ranges_cannot_be_watched() {

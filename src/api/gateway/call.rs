@@ -24,10 +24,14 @@ use tonic::{
 };
 use tonic_prost::ProstCodec;
 
-use super::{Deadline, Gateway, Route, failure, json, large_json, objects::Objects, stream_of};
+use super::{
+    Deadline, Gateway, Route, failure, json, large_json,
+    objects::{Objects, until_unreadable},
+    stream_of,
+};
 use crate::{
-    api::{self, etcd, reads::AnswerMemory},
-    net::{body_guard::holding, identity::Origin},
+    api::{self, admission::Admission, etcd, reads::AnswerMemory},
+    net::body_guard::holding,
 };
 
 /// Request message that can be parsed from JSON.
@@ -44,13 +48,8 @@ pub(super) type ResponseFuture = Pin<Box<dyn Future<Output = Response> + Send>>;
 /// Size in bytes from which a response is encoded as JSON on a blocking thread.
 const LARGE_BYTES: usize = 1 << 20;
 
-/// Headers that become metadata of the call, with the names there. No call reads other metadata.
-const METADATA: [(&str, &str); 4] = [
-    ("grpc-metadata-hasleader", "hasleader"),
-    ("grpc-metadata-token", "token"),
-    ("grpc-metadata-authorization", "authorization"),
-    ("authorization", "authorization"),
-];
+/// Header that becomes metadata of the call, and its name there. No call reads other metadata.
+const HAS_LEADER: (&str, &str) = ("grpc-metadata-hasleader", "hasleader");
 
 /// The gRPC server of this process, in the form that a tonic client calls.
 #[derive(Clone)]
@@ -87,15 +86,11 @@ fn client(gateway: &Gateway) -> Grpc<Server> {
 /// Returns a gRPC request with the metadata from the head of the JSON request.
 fn wrap<T>(head: Parts, message: T) -> tonic::Request<T> {
     let mut headers = HeaderMap::new();
-    for (header, name) in METADATA {
-        if let Some(value) = head.headers.get(header) {
-            headers.insert(name, value.clone());
-        }
+    if let Some(value) = head.headers.get(HAS_LEADER.0) {
+        headers.insert(HAS_LEADER.1, value.clone());
     }
     let mut extensions = tonic::Extensions::new();
-    if let Some(origin) = head.extensions.get::<Origin>() {
-        extensions.insert(*origin);
-    }
+    extensions.insert(Admission::of(&head.extensions).clone());
     tonic::Request::from_parts(MetadataMap::from_headers(headers), extensions, message)
 }
 
@@ -213,7 +208,8 @@ async fn converse<Q: Question, A: Answer>(
     stays_open: bool,
 ) -> Response {
     let (head, body) = request.into_parts();
-    let mut objects = Objects::<Q>::new(body);
+    let client_of_request = Admission::of(&head.extensions).client();
+    let mut objects = Objects::<Q>::new(body, client_of_request, gateway.body_idle_timeout);
     // The first request is read before the call begins, so that an invalid one gets its own HTTP
     // status.
     let first = match timeout(gateway.body_idle_timeout, objects.next()).await {
@@ -224,12 +220,15 @@ async fn converse<Q: Question, A: Answer>(
             return failure::whole(&Status::deadline_exceeded("timed out while reading the body"));
         }
     };
-    let questions = objects.into_stream(Some(first), stays_open);
+    let (questions, unreadable) = objects.into_stream(first, stays_open);
     let path = PathAndQuery::from_static(route.method);
     let codec = ProstCodec::<Q, A>::default();
     let deadline = head.extensions.get().copied().unwrap_or_default();
     match client(&gateway).streaming(wrap(head, questions), path, codec).await {
-        Ok(answers) => stream_of(Body::from_stream(lines(answers.into_inner(), deadline))),
+        Ok(answers) => {
+            let answers = Box::pin(until_unreadable(answers.into_inner(), unreadable));
+            stream_of(Body::from_stream(lines(answers, deadline)))
+        }
         Err(status) => failure::whole(&status),
     }
 }
@@ -276,7 +275,7 @@ struct Line<A> {
 /// Returns responses as lines of JSON. Sends nothing while there are none: etcd's clients take an
 /// empty line for the end of a watch, and dead connections are detected without it.
 fn lines<A: Answer>(
-    answers: Streaming<A>,
+    answers: impl Stream<Item = Result<A, Status>> + Unpin,
     deadline: Deadline,
 ) -> impl Stream<Item = Result<Bytes, Infallible>> {
     stream::unfold(Some(answers), move |answers| async move {

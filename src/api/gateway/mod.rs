@@ -25,7 +25,10 @@ pub(super) use super::gateway::routes::Route;
 use tonic::Status;
 
 use self::deadline::Deadline;
-use super::{ACCEL_BUFFERING, Limits, Routed, UNBUFFERED, etcd, http::BodyReader};
+use super::{
+    ACCEL_BUFFERING, Limits, Routed, UNBUFFERED, admission::Subject, auth::Credentials, etcd,
+    http::BodyReader,
+};
 use crate::net::identity::TlsIdentity;
 
 /// Maximum overhead of a request around its keys and values, in bytes.
@@ -41,6 +44,20 @@ pub(super) fn is_for(request: &Request) -> bool {
     is_below && (request.method() == HttpMethod::POST || Route::of(request).is_some())
 }
 
+/// Returns the credentials of a request for the gateway, and what its answer is about. As in etcd,
+/// only tokens identify users here.
+pub(super) fn credentials(request: &Request) -> (Credentials, Subject) {
+    let Some(route) = Route::of(request) else { return (Credentials::None, Subject::Member) };
+    let headers = request.headers();
+    let in_headers = || {
+        let names = ["grpc-metadata-token", "authorization", "grpc-metadata-authorization"];
+        names.into_iter().find_map(|name| headers.get(name)).map(Credentials::of_token)
+    };
+    let in_protocol = websocket::token(headers).map(|token| Credentials::Token(token.to_owned()));
+    let credentials = in_protocol.or_else(in_headers).unwrap_or(Credentials::None);
+    (credentials, etcd::Method::at(route.method).subject())
+}
+
 /// Answers gateway requests. Clones share their state.
 #[derive(Debug, Clone)]
 pub(super) struct Gateway {
@@ -53,13 +70,12 @@ pub(super) struct Gateway {
 }
 
 impl Gateway {
-    /// Returns a gateway that counts its bodies against the memory of `bodies`.
-    pub(super) fn new(calls: etcd::Calls, bodies: BodyReader, limits: &Limits) -> Self {
+    pub(super) fn new(calls: etcd::Calls, limits: &Limits) -> Self {
         // Base64 takes four bytes for three.
         let encoded = limits.max_request_bytes.saturating_mul(4).div_ceil(3);
         Self {
             calls,
-            bodies,
+            bodies: BodyReader::new(limits.body_idle_timeout),
             max_body_bytes: encoded.saturating_add(OVERHEAD_BYTES),
             body_idle_timeout: limits.body_idle_timeout,
         }
@@ -102,9 +118,9 @@ impl Gateway {
     }
 }
 
-/// Returns the response to a request that admission control refuses.
-pub(super) fn overloaded() -> Response {
-    failure::whole(&etcd::status::Error::TooManyRequests.into())
+/// Returns the response to a request that has failed with this error.
+pub(super) fn failed(status: &Status) -> Response {
+    failure::whole(status)
 }
 
 /// Returns a streaming response, which proxies must not buffer.

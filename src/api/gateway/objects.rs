@@ -1,15 +1,23 @@
 //! Parses a request body as a stream of concatenated JSON objects.
 
-use std::{marker::PhantomData, pin::Pin};
+use std::{marker::PhantomData, pin::Pin, time::Duration};
 
 use axum::body::Body;
 use bytes::{Buf, BytesMut};
-use futures_util::{Stream, stream};
+use futures_util::{FutureExt as _, Stream, StreamExt as _, stream};
 use http_body_util::BodyExt as _;
 use serde::de::DeserializeOwned;
+use tokio::{
+    sync::oneshot,
+    time::{Instant, timeout_at},
+};
 use tonic::Status;
 
-use crate::api::json;
+use crate::api::{
+    body_timeout,
+    budget::{Client, Reservation, Resource},
+    json,
+};
 
 /// Maximum size of an object in bytes. Watch and keep-alive requests are small.
 pub(super) const MAX_OBJECT_BYTES: usize = 256 << 10;
@@ -18,32 +26,60 @@ pub(super) const MAX_OBJECT_BYTES: usize = 256 << 10;
 pub(super) struct Objects<Q> {
     body: Body,
     read: BytesMut,
+    /// Memory for the bytes in `read`.
+    memory: Reservation,
+    /// Longest pause within an object. Between objects, the client may pause for any time.
+    idle_timeout: Duration,
     scan: Scan,
     ended: bool,
     kind: PhantomData<fn() -> Q>,
 }
 
 impl<Q: DeserializeOwned + Send + 'static> Objects<Q> {
-    pub(super) fn new(body: Body) -> Self {
-        Self { body, read: BytesMut::new(), scan: Scan::default(), ended: false, kind: PhantomData }
+    pub(super) fn new(body: Body, client: &Client, idle_timeout: Duration) -> Self {
+        Self {
+            body,
+            read: BytesMut::new(),
+            memory: client.reservation(Resource::HttpBodyBytes),
+            idle_timeout,
+            scan: Scan::default(),
+            ended: false,
+            kind: PhantomData,
+        }
     }
 
     /// Returns the next object, or `None` at the end of the body.
     pub(super) async fn next(&mut self) -> Result<Option<Q>, Status> {
+        let mut begun = None;
         loop {
-            if let Some(object) = self.parse()? {
-                return Ok(Some(object));
+            let object = self.parse()?;
+            if self.read.len() < self.memory.amount() / 2 {
+                // A copy lets go of the buffer that the parsed objects have taken.
+                self.read = BytesMut::from(&self.read[..]);
+                self.memory.shrink_to(self.read.len());
             }
-            if self.ended {
-                return Ok(None);
+            if object.is_some() || self.ended {
+                return Ok(object);
             }
-            match self.body.frame().await {
+            let frame = if self.read.is_empty() {
+                self.body.frame().await
+            } else {
+                let begun = *begun.get_or_insert_with(Instant::now);
+                let late = begun + body_timeout(self.idle_timeout, self.read.len());
+                let waited =
+                    timeout_at(late.min(Instant::now() + self.idle_timeout), self.body.frame());
+                waited
+                    .await
+                    .map_err(|_| Status::deadline_exceeded("timed out while reading the body"))?
+            };
+            match frame {
                 None => self.ended = true,
                 Some(Ok(frame)) => {
                     let data = frame.into_data().unwrap_or_default();
                     if self.read.len() + data.len() > MAX_OBJECT_BYTES {
                         return Err(Status::resource_exhausted("request is too large"));
                     }
+                    self.memory.grow(data.len())?;
                     self.read.extend_from_slice(&data);
                 }
                 Some(Err(error)) => {
@@ -77,26 +113,46 @@ impl<Q: DeserializeOwned + Send + 'static> Objects<Q> {
         Ok(Some(object))
     }
 
-    /// Returns the objects from `first` on, until one is invalid or the body ends. With
+    /// Returns the objects from `first` on, and a receiver for the error that ends them. With
     /// `stays_open`, the stream does not end with the body.
     pub(super) fn into_stream(
         self,
-        first: Option<Q>,
+        first: Q,
         stays_open: bool,
-    ) -> Pin<Box<dyn Stream<Item = Q> + Send>> {
-        let state = (first, self);
-        Box::pin(stream::unfold(state, move |(first, mut objects)| async move {
-            if let Some(first) = first {
-                return Some((first, (None, objects)));
-            }
+    ) -> (Pin<Box<dyn Stream<Item = Q> + Send>>, oneshot::Receiver<Status>) {
+        let (report, unreadable) = oneshot::channel();
+        let rest = stream::unfold((self, report), move |(mut objects, report)| async move {
             match objects.next().await {
-                Ok(Some(object)) => Some((object, (None, objects))),
+                Ok(Some(object)) => Some((object, (objects, report))),
                 Ok(None) if stays_open => std::future::pending().await,
-                // An invalid object ends the call, like a disconnect of the client.
-                Ok(None) | Err(_) => None,
+                Ok(None) => None,
+                Err(status) => {
+                    let _call_has_ended = report.send(status);
+                    None
+                }
             }
-        }))
+        });
+        (Box::pin(stream::iter([first]).chain(rest)), unreadable)
     }
+}
+
+/// Returns the answers of a call, and then the error in its requests, if there is one. A watch would
+/// otherwise go on without reading any further request.
+pub(super) fn until_unreadable<A>(
+    answers: impl Stream<Item = Result<A, Status>> + Unpin,
+    unreadable: oneshot::Receiver<Status>,
+) -> impl Stream<Item = Result<A, Status>> {
+    stream::unfold((answers, unreadable.fuse()), async |(mut answers, mut unreadable)| {
+        let next = tokio::select! {
+            biased;
+            answer = answers.next() => match answer {
+                Some(answer) => answer,
+                None => Err((&mut unreadable).now_or_never()?.ok()?),
+            },
+            Ok(status) = &mut unreadable => Err(status),
+        };
+        Some((next, (answers, unreadable)))
+    })
 }
 
 /// Finds the end of an object. Looks at each byte only once, however the body is split.
@@ -136,12 +192,29 @@ mod tests {
     use std::io;
 
     use super::*;
+    use crate::api::{Limits, budget::Budget};
     use crate::proto::etcdserverpb::LeaseKeepAliveRequest;
 
     fn objects(pieces: &[&str]) -> Objects<LeaseKeepAliveRequest> {
         let pieces: Vec<_> =
             pieces.iter().map(|piece| io::Result::Ok((*piece).to_owned())).collect();
-        Objects::new(Body::from_stream(stream::iter(pieces)))
+        Objects::new(Body::from_stream(stream::iter(pieces)), &client(), Duration::from_secs(60))
+    }
+
+    fn client() -> Client {
+        Budget::new(&Limits::new(1)).client_at(1)
+    }
+
+    #[tokio::test]
+    async fn an_unfinished_object_holds_memory_and_times_out() {
+        let half = stream::iter([io::Result::Ok(format!("{{}}{{\"x\":\"{}", "a".repeat(999)))]);
+        let body = Body::from_stream(half.chain(stream::pending()));
+        let mut objects =
+            Objects::<LeaseKeepAliveRequest>::new(body, &client(), Duration::from_millis(20));
+        assert!(objects.next().await.is_ok_and(|first| first.is_some()));
+        assert!(objects.memory.amount() > 999);
+        let late = objects.next().await.expect_err("nothing more comes");
+        assert_eq!(late.code(), tonic::Code::DeadlineExceeded);
     }
 
     async fn ids(pieces: &[&str]) -> Result<Vec<i64>, tonic::Code> {

@@ -1,7 +1,7 @@
 //! Streams over a WebSocket, as in etcd's gateway (grpc-websocket-proxy): each WebSocket message is
 //! one JSON message, in both directions.
 
-use std::{pin::pin, time::Duration};
+use std::{io, pin::pin, sync::Arc, time::Duration};
 
 use axum::{
     body::Body,
@@ -9,8 +9,8 @@ use axum::{
     http::{
         HeaderMap, HeaderName, HeaderValue, Method as HttpMethod, StatusCode,
         header::{
-            AUTHORIZATION, CONNECTION, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY,
-            SEC_WEBSOCKET_PROTOCOL, SEC_WEBSOCKET_VERSION, UPGRADE,
+            CONNECTION, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL,
+            SEC_WEBSOCKET_VERSION, UPGRADE,
         },
     },
     response::Response,
@@ -18,9 +18,11 @@ use axum::{
 use bytes::Bytes;
 use futures_util::{Sink, SinkExt as _, Stream, StreamExt as _, stream};
 use http_body_util::BodyExt as _;
-use hyper::upgrade::{OnUpgrade, Upgraded};
+use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use tokio::{
+    io::{join, split},
     sync::mpsc,
     time::{interval, timeout},
 };
@@ -32,10 +34,17 @@ use tokio_tungstenite::{
         protocol::{Role, WebSocketConfig},
     },
 };
+use tokio_util::io::{ReaderStream, StreamReader};
 use tonic::{Code, Status};
 
 use super::{Gateway, Route, failure, objects::MAX_OBJECT_BYTES};
-use crate::net::{identity::Origin, upgrade::Takeover};
+use crate::{
+    api::{
+        admission::Admission,
+        budget::{Exhausted, Reservation, Resource},
+    },
+    net::upgrade::Takeover,
+};
 
 /// Only version of the WebSocket protocol (RFC 6455, section 4.1).
 const VERSION: HeaderValue = HeaderValue::from_static("13");
@@ -48,7 +57,7 @@ const PING_INTERVAL: Duration = Duration::from_secs(30);
 const CLOSING_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Capacity of the channel between the client's messages and the call.
-const WAITING_MESSAGES: usize = 16;
+const WAITING_MESSAGES: usize = 1;
 
 /// Size of the read and write buffers in bytes. They are small, because messages are small and
 /// connections many.
@@ -57,8 +66,6 @@ const BUFFER_BYTES: usize = 4 << 10;
 /// Protocol name with which browsers send a token, because they can't set an `Authorization`
 /// header.
 const BEARER: &str = "Bearer";
-
-type Socket = WebSocketStream<TokioIo<Upgraded>>;
 
 /// Returns whether a request asks for a WebSocket.
 pub(super) fn is_asked_for(request: &Request) -> bool {
@@ -86,11 +93,7 @@ pub(super) fn accept(gateway: Gateway, route: &'static Route, mut request: Reque
     let Some(Ok(accepted)) = key.map(HeaderValue::try_from) else {
         return failure::whole(&Status::invalid_argument("Sec-WebSocket-Key is missing"));
     };
-    let protocols = headers.get(SEC_WEBSOCKET_PROTOCOL).and_then(|list| list.to_str().ok());
-    let token = protocols.and_then(|list| list.strip_prefix(BEARER)?.trim().strip_prefix(','));
-    let authorization =
-        token.and_then(|token| HeaderValue::try_from(format!("{BEARER} {}", token.trim())).ok());
-    let header = headers.get(AUTHORIZATION).cloned();
+    let has_token = token(headers).is_some();
     let upgrade = hyper::upgrade::on(&mut request);
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
@@ -98,24 +101,42 @@ pub(super) fn accept(gateway: Gateway, route: &'static Route, mut request: Reque
     answer.insert(CONNECTION, HeaderValue::from_static("upgrade"));
     answer.insert(UPGRADE, HeaderValue::from_static("websocket"));
     answer.insert(SEC_WEBSOCKET_ACCEPT, accepted);
-    if authorization.is_some() {
+    if has_token {
         answer.insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(BEARER));
     }
-    let authorization = authorization.or(header);
-    let opened = Opened { authorization, origin: request.extensions().get().copied() };
-    let conversation = converse(gateway, route, upgrade, opened);
+    let admission = Admission::of(request.extensions()).clone();
+    let conversation = converse(gateway, route, upgrade, admission);
     response.extensions_mut().insert(Takeover::new(conversation));
     response
 }
 
-/// Parts of the request that opened the WebSocket, for the call behind it.
-struct Opened {
-    authorization: Option<HeaderValue>,
-    origin: Option<Origin>,
+/// Returns the token that a browser has sent in the list of protocols.
+pub(super) fn token(headers: &HeaderMap) -> Option<&str> {
+    let protocols = headers.get(SEC_WEBSOCKET_PROTOCOL)?.to_str().ok()?;
+    Some(protocols.strip_prefix(BEARER)?.trim().strip_prefix(',')?.trim())
+}
+
+/// Memory of a WebSocket's messages. tungstenite keeps a buffer of the size of the largest.
+struct MessageMemory {
+    reserved: Reservation,
+    /// Bytes that have arrived since the last complete message.
+    unfinished: usize,
+}
+
+impl MessageMemory {
+    fn count(&mut self, arrived: usize) -> Result<(), Exhausted> {
+        self.unfinished += arrived;
+        self.reserved.grow(self.unfinished.saturating_sub(self.reserved.amount()))
+    }
 }
 
 /// Forwards the client's messages to a call, and the responses back, until either side ends.
-async fn converse(gateway: Gateway, route: &'static Route, upgrade: OnUpgrade, opened: Opened) {
+async fn converse(
+    gateway: Gateway,
+    route: &'static Route,
+    upgrade: OnUpgrade,
+    admission: Admission,
+) {
     // The client may disconnect before the response is sent.
     let Ok(upgraded) = upgrade.await else { return };
     let config = WebSocketConfig::default()
@@ -123,13 +144,29 @@ async fn converse(gateway: Gateway, route: &'static Route, upgrade: OnUpgrade, o
         .write_buffer_size(BUFFER_BYTES)
         .max_message_size(Some(MAX_OBJECT_BYTES))
         .max_frame_size(Some(MAX_OBJECT_BYTES));
-    let socket: Socket =
-        WebSocketStream::from_raw_socket(TokioIo::new(upgraded), Role::Server, Some(config)).await;
+    let reserved = admission.client().reservation(Resource::HttpBodyBytes);
+    // A lock only because the future must be `Send`.
+    let memory = Arc::new(Mutex::new(MessageMemory { reserved, unfinished: 0 }));
+    let counter = Arc::clone(&memory);
+    let (reader, writer) = split(TokioIo::new(upgraded));
+    let counted = ReaderStream::with_capacity(reader, BUFFER_BYTES).map(move |piece| {
+        let piece = piece?;
+        counter.lock().count(piece.len()).map_err(|Exhausted| io::ErrorKind::OutOfMemory)?;
+        io::Result::Ok(piece)
+    });
+    let socket = join(StreamReader::new(counted), writer);
+    let socket = WebSocketStream::from_raw_socket(socket, Role::Server, Some(config)).await;
     let (outgoing, incoming) = socket.split();
+    let incoming = incoming.inspect(move |message| {
+        // A ping may come between the fragments of a message.
+        if matches!(message, Ok(Message::Text(_) | Message::Binary(_))) {
+            memory.lock().unfinished = 0;
+        }
+    });
     let (questions, asked) = mpsc::channel(WAITING_MESSAGES);
     let mut reading = pin!(read(incoming, questions));
     let answering = async {
-        let call = (gateway, route, opened);
+        let call = (gateway, route, admission);
         let mut outgoing = outgoing;
         // If sending fails, nobody is left to receive the rest.
         let _sent = answer(call, asked, &mut outgoing).await;
@@ -160,7 +197,7 @@ async fn read(
 
 /// Starts the call with the first message. Sends each line of the response as a message.
 async fn answer<S: Sink<Message> + Unpin>(
-    (gateway, route, opened): (Gateway, &'static Route, Opened),
+    (gateway, route, admission): (Gateway, &'static Route, Admission),
     mut asked: mpsc::Receiver<Bytes>,
     outgoing: &mut S,
 ) -> Result<(), S::Error> {
@@ -177,12 +214,7 @@ async fn answer<S: Sink<Message> + Unpin>(
     let rest = stream::unfold(asked, async |mut asked| Some((asked.recv().await?, asked)));
     let body = stream::iter([first]).chain(rest).map(Ok::<_, std::convert::Infallible>);
     let mut request = Request::new(Body::from_stream(body));
-    if let Some(authorization) = opened.authorization {
-        request.headers_mut().insert(AUTHORIZATION, authorization);
-    }
-    if let Some(origin) = opened.origin {
-        request.extensions_mut().insert(origin);
-    }
+    request.extensions_mut().insert(admission);
     let mut answers = (route.call)(gateway, route, request).await.into_body();
     loop {
         tokio::select! {

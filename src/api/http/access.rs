@@ -7,6 +7,9 @@
 //! may not open a WebSocket either, because browsers do not restrict those. Programs other than
 //! browsers send none of these headers.
 //!
+//! A browser attaches a Basic password and a client certificate by itself, whichever page has caused
+//! the request. So `--cors *` does not cover requests that have either: only a listed origin does.
+//!
 //! With DNS rebinding, a page points its own host name at the address of this node after it was
 //! loaded, and then no longer counts as foreign. A node on a loopback address usually has no other
 //! protection, so it answers only requests for host names that it knows.
@@ -32,6 +35,7 @@ use super::{
     target::is_decimal,
 };
 use crate::{
+    api::auth::Credentials,
     config::{Config, Web},
     net::identity::TlsIdentity,
 };
@@ -104,9 +108,11 @@ impl Access {
         {
             return Err(misdirected(host(authority)));
         }
-        let allowed = self.allowed(headers);
-        let may_write = allowed.is_some() || !is_foreign(headers, authority);
-        if !may_write && !is_harmless(request) {
+        let is_foreign = is_foreign(headers, authority);
+        let borrows_credentials = is_foreign && has_ambient_credentials(request);
+        let allowed =
+            self.allowed(headers, borrows_credentials && !mutant!(WildcardCoversCredentials));
+        if is_foreign && allowed.is_none() && !is_harmless(request) {
             return Err(foreign(headers));
         }
         Ok(match allowed {
@@ -118,8 +124,8 @@ impl Access {
     }
 
     /// Returns the CORS headers for a page that `--cors` allows.
-    fn allowed(&self, headers: &HeaderMap) -> Option<Allowed> {
-        let origin = if self.0.any_origin {
+    fn allowed(&self, headers: &HeaderMap, must_be_listed: bool) -> Option<Allowed> {
+        let origin = if self.0.any_origin && !must_be_listed {
             HeaderValue::from_static(Web::ANY_ORIGIN)
         } else {
             let is_listed = |origin: &&HeaderValue| {
@@ -218,6 +224,14 @@ fn is_foreign(headers: &HeaderMap, authority: Option<&str>) -> bool {
     let Some(origin) = headers.get(ORIGIN) else { return false };
     let page = origin.to_str().ok().and_then(|origin| Some(origin.split_once("://")?.1));
     !page.zip(authority).is_some_and(|(page, own)| page.eq_ignore_ascii_case(own))
+}
+
+/// Returns whether a request has credentials that a browser may have attached by itself.
+fn has_ambient_credentials(request: &Request) -> bool {
+    let identity = request.extensions().get::<TlsIdentity>();
+    let credentials = Credentials::of_request(request.headers(), request.extensions());
+    identity.is_some_and(|identity| identity.has_certificate)
+        || matches!(credentials, Credentials::Password { .. })
 }
 
 /// Returns whether a request changes nothing and gives its page nothing to read.

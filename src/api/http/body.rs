@@ -3,7 +3,7 @@
 //! A body that exceeds a limit is read no further. The [listener](crate::net::listener) discards
 //! the rest of it.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use axum::{
     body::{Body, HttpBody},
@@ -11,21 +11,18 @@ use axum::{
 };
 use bytes::{Bytes, BytesMut};
 use http_body_util::BodyExt;
-use tokio::{
-    sync::{OwnedSemaphorePermit, Semaphore},
-    time::{Instant, timeout},
-};
+use tokio::time::{Instant, timeout};
 
 use super::refusal::Refusal;
-use crate::api::body_timeout;
+use crate::api::{
+    admission::Admission,
+    body_timeout,
+    budget::{Reservation, Resource},
+};
 
-/// Unit in which the memory of bodies is counted.
-const UNIT_BYTES: usize = 1 << 10;
-
-/// Reads bodies into memory, up to a fixed total. Clones share that total.
+/// Reads bodies into memory, within the budget of their clients.
 #[derive(Debug, Clone)]
 pub(crate) struct BodyReader {
-    memory: Arc<Semaphore>,
     idle_timeout: Duration,
 }
 
@@ -33,20 +30,18 @@ pub(crate) struct BodyReader {
 #[derive(Debug)]
 pub(crate) struct Held {
     pub(crate) bytes: Bytes,
-    _memory: Option<OwnedSemaphorePermit>,
+    _memory: Reservation,
 }
 
 impl BodyReader {
-    /// Returns a reader that holds at most `memory_bytes` bytes of bodies in memory at once.
-    pub(crate) fn new(memory_bytes: usize, idle_timeout: Duration) -> Self {
-        let units = (memory_bytes / UNIT_BYTES).clamp(1, Semaphore::MAX_PERMITS);
-        Self { memory: Arc::new(Semaphore::new(units)), idle_timeout }
+    pub(crate) fn new(idle_timeout: Duration) -> Self {
+        Self { idle_timeout }
     }
 
     /// Reads the complete body of a request, of at most `limit` bytes.
     pub(crate) async fn read(
         &self,
-        _head: &Parts,
+        head: &Parts,
         mut body: Body,
         limit: u64,
     ) -> Result<Held, Refusal> {
@@ -55,7 +50,8 @@ impl BodyReader {
         }
         let mut first = Bytes::new();
         let mut joined = BytesMut::new();
-        let mut memory: Option<OwnedSemaphorePermit> = None;
+        let mut memory =
+            Admission::of(&head.extensions).client().reservation(Resource::HttpBodyBytes);
         let begun = Instant::now();
         loop {
             let received = first.len() + joined.len();
@@ -65,12 +61,7 @@ impl BodyReader {
             if length as u64 > limit {
                 return Err(too_large(limit));
             }
-            let held = memory.as_ref().map_or(0, OwnedSemaphorePermit::num_permits);
-            let more = self.reserve(length.div_ceil(UNIT_BYTES) - held)?;
-            match &mut memory {
-                Some(memory) => memory.merge(more),
-                None => memory = Some(more),
-            }
+            memory.grow(data.len()).map_err(|_| Refusal::no_body_memory())?;
             // Most bodies arrive in one piece, which needs no copy.
             if length == data.len() {
                 first = data;
@@ -116,22 +107,13 @@ impl BodyReader {
             }
         }
     }
+}
 
-    /// Reserves memory for `bytes` bytes of a body that is read elsewhere.
-    pub(crate) fn reserve_bytes(
-        &self,
-        bytes: usize,
-    ) -> Result<Option<OwnedSemaphorePermit>, Refusal> {
-        if bytes == 0 { Ok(None) } else { self.reserve(bytes.div_ceil(UNIT_BYTES)).map(Some) }
-    }
-
-    fn reserve(&self, units: usize) -> Result<OwnedSemaphorePermit, Refusal> {
-        let units = u32::try_from(units).unwrap_or(u32::MAX);
-        self.memory.clone().try_acquire_many_owned(units).map_err(|_| {
-            Refusal::overloaded(
-                "too many request bodies are in flight; nothing was changed, retry in a moment",
-            )
-        })
+impl Refusal {
+    pub(crate) fn no_body_memory() -> Self {
+        Self::overloaded(
+            "too many request bodies are in flight; nothing was changed, retry in a moment",
+        )
     }
 }
 
@@ -151,12 +133,16 @@ mod tests {
     use futures_util::stream;
 
     use super::*;
+    use crate::api::{
+        Limits,
+        budget::{Budget, Client},
+    };
 
     const IDLE: Duration = Duration::from_millis(50);
 
-    async fn read(reader: &BodyReader, body: Body, limit: u64) -> Result<Held, Refusal> {
-        let (head, body) = Request::new(body).into_parts();
-        reader.read(&head, body, limit).await
+    async fn read(client: &Client, body: Body, limit: u64) -> Result<Held, Refusal> {
+        let (head, body) = Admission::request(client, Request::new(body)).into_parts();
+        BodyReader::new(IDLE).read(&head, body, limit).await
     }
 
     fn streamed(pieces: &[usize]) -> Body {
@@ -164,18 +150,22 @@ mod tests {
         Body::from_stream(stream::iter(pieces))
     }
 
-    fn reader() -> BodyReader {
-        BodyReader::new(1 << 20, IDLE)
+    fn client_with(body_memory_bytes: usize) -> Client {
+        Budget::new(&Limits { body_memory_bytes, ..Limits::new(1) }).client_at(1)
+    }
+
+    fn client() -> Client {
+        client_with(1 << 20)
     }
 
     #[tokio::test]
     async fn a_body_may_have_exactly_the_maximum_size() {
         for body in [Body::from("0123456789"), streamed(&[4, 6]), streamed(&[10])] {
-            let held = read(&reader(), body, 10).await.expect("within the limit");
+            let held = read(&client(), body, 10).await.expect("within the limit");
             assert_eq!(held.bytes.len(), 10);
         }
         for body in [Body::from("0123456789a"), streamed(&[4, 7]), streamed(&[11])] {
-            let refusal = read(&reader(), body, 10).await.expect_err("over the limit");
+            let refusal = read(&client(), body, 10).await.expect_err("over the limit");
             assert_eq!(refusal.status(), 413);
         }
     }
@@ -184,22 +174,22 @@ mod tests {
     async fn pieces_are_joined_in_order() {
         let pieces = ["", "ab", "", "c", "def"].map(|piece| io::Result::Ok(piece.to_owned()));
         let body = Body::from_stream(stream::iter(pieces));
-        assert_eq!(read(&reader(), body, 100).await.expect("a body").bytes, "abcdef");
-        assert_eq!(read(&reader(), Body::empty(), 0).await.expect("no body").bytes, "");
+        assert_eq!(read(&client(), body, 100).await.expect("a body").bytes, "abcdef");
+        assert_eq!(read(&client(), Body::empty(), 0).await.expect("no body").bytes, "");
     }
 
     #[tokio::test]
     async fn an_incomplete_body_is_refused() {
         let pieces = [Ok("half"), Err(io::Error::other("connection reset"))];
         let body = Body::from_stream(stream::iter(pieces));
-        let refusal = read(&reader(), body, 100).await.expect_err("broken off");
+        let refusal = read(&client(), body, 100).await.expect_err("broken off");
         assert_eq!((refusal.status().as_u16(), refusal.code()), (400, "incomplete_body"));
     }
 
     #[tokio::test]
     async fn a_stalled_body_times_out() {
         let body = Body::from_stream(stream::pending::<io::Result<Bytes>>());
-        let refusal = read(&reader(), body, 100).await.expect_err("nothing came");
+        let refusal = read(&client(), body, 100).await.expect_err("nothing came");
         assert_eq!((refusal.status().as_u16(), refusal.code()), (408, "body_timeout"));
     }
 
@@ -209,19 +199,19 @@ mod tests {
             tokio::time::sleep(IDLE / 10).await;
             Some((io::Result::Ok(Bytes::from_static(b"x")), ()))
         });
-        let reader = reader();
-        let read = read(&reader, Body::from_stream(trickle), 1 << 20);
+        let client = client();
+        let read = read(&client, Body::from_stream(trickle), 1 << 20);
         let refusal = timeout(IDLE * 100, read).await.expect("given up").expect_err("too slow");
         assert_eq!((refusal.status().as_u16(), refusal.code()), (408, "body_timeout"));
     }
 
     #[tokio::test]
     async fn memory_is_bounded_and_given_back() {
-        let reader = BodyReader::new(4 * UNIT_BYTES, IDLE);
-        let three = read(&reader, streamed(&[1, 3 * UNIT_BYTES - 1]), 1 << 20).await.expect("fits");
-        let refusal = read(&reader, streamed(&[UNIT_BYTES + 1]), 1 << 20).await.expect_err("full");
+        let client = client_with(4_000);
+        let three = read(&client, streamed(&[1, 2_999]), 1 << 20).await.expect("fits");
+        let refusal = read(&client, streamed(&[1_001]), 1 << 20).await.expect_err("full");
         assert_eq!((refusal.status().as_u16(), refusal.code()), (429, "overloaded"));
         drop(three);
-        assert!(read(&reader, streamed(&[4 * UNIT_BYTES]), 1 << 20).await.is_ok());
+        assert!(read(&client, streamed(&[4_000]), 1 << 20).await.is_ok());
     }
 }

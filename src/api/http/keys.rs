@@ -54,7 +54,7 @@ const GRANT_TRIES: usize = 3;
 pub(super) async fn get(api: &Api, key: Bytes, head: &Parts) -> Result<Response, Refusal> {
     let mut options = Options::parse(head.uri.query())?;
     if options.flag("list")? {
-        return listing::answer(api, key, options).await;
+        return listing::answer(api, key, options, head).await;
     }
     if options.flag("watch")? {
         return watching::answer(api, key, options, head).await;
@@ -105,11 +105,11 @@ async fn read(
         Some(revision) => (past(api, view, key, revision).await?, None),
     };
     let bytes = record.as_ref().map_or(0, |record| record.value.len());
-    match api.reads.memory_after(memory, bytes) {
+    match api.reads().memory_after(memory, bytes) {
         Ok(memory) => return Ok((record, memory)),
         Err(NoRoom) => drop(record),
     }
-    let memory = Some(api.reads.memory_later(bytes).await);
+    let memory = Some(api.reads().memory_later(bytes).await);
     let record = match revision {
         None => {
             let (view, key) = (view.clone(), key.clone());
@@ -144,7 +144,7 @@ async fn newest(
     view: View<RocksEngine>,
     key: Bytes,
 ) -> Result<(Option<KeyRecord>, Option<AnswerMemory>), Refusal> {
-    let place = api.reads.place(view.get_waits(&key), || view.stored_bytes(&key));
+    let place = api.reads().place(view.get_waits(&key), || view.stored_bytes(&key));
     match place.await.map_err(|fatal| api.fail(fatal))? {
         ReadThread::Here => Ok((view.get(&key).map_err(|fatal| api.fail(fatal))?, None)),
         ReadThread::Aside(memory) => Ok((api.read_aside(move || view.get(&key)).await?, memory)),

@@ -39,6 +39,7 @@ use super::{
     refusal::Refusal,
     response::{JSON_LINES, REVISION},
 };
+use crate::api::auth::Recheck;
 use crate::{
     api::reads::StreamSlot,
     error::Fatal,
@@ -47,6 +48,7 @@ use crate::{
     proto::{Refused, etcdserverpb::RangeRequest},
     storage::rocks::RocksEngine,
 };
+use axum::http::request::Parts;
 
 /// Size of a chunk in bytes.
 const CHUNK_BYTES: usize = 64 << 10;
@@ -158,9 +160,11 @@ pub(super) async fn answer(
     api: &Api,
     prefix: Bytes,
     options: Options,
+    head: &Parts,
 ) -> Result<Response, Refusal> {
     let listing = Listing::parse(prefix, options)?;
-    let slot = api.reads.stream_slot().await;
+    let (api, recheck) = api.lasting(head);
+    let slot = api.reads().stream_slot().await;
     let view = match listing.consistency {
         Consistency::Linearizable => api.handle.read_keys().await?,
         Consistency::Stale => api.handle.view()?,
@@ -188,29 +192,33 @@ pub(super) async fn answer(
         Some(Piece::Begin(revision)) => {
             // From here on the thread reads at a fixed revision.
             reading.confirm(read_view.auth())?;
-            Ok(streamed(revision, pieces))
+            Ok(streamed(revision, pieces, recheck))
         }
         Some(Piece::Refused(refusal)) => Err(refusal),
         _ => Err(Refusal::unavailable("the node is stopping; ask another member")),
     }
 }
 
-fn streamed(revision: i64, pieces: mpsc::Receiver<Piece>) -> Response {
-    let body = stream::unfold(Some(Rest::Pieces(pieces)), async |rest| {
+fn streamed(revision: i64, pieces: mpsc::Receiver<Piece>, recheck: Recheck) -> Response {
+    let body = stream::unfold(Some(Rest::Pieces(pieces, Box::new(recheck))), async |rest| {
         // A stream that ends without `Piece::End` must fail, so that the client does not take the
         // list for complete.
         let broken = Some((Err(io::Error::other("the list was interrupted")), None));
         match rest? {
-            Rest::Pieces(mut pieces) => match pieces.recv().await {
-                Some(Piece::Data(bytes)) => Some((Ok(bytes), Some(Rest::Pieces(pieces)))),
-                Some(Piece::End) => None,
-                Some(Piece::Broken(line)) => {
-                    let (taken, is_taken) = oneshot::channel();
-                    let last = Bytes::from_owner(LastLine { line, _taken: taken });
-                    Some((Ok(last), Some(Rest::Taken(is_taken))))
+            Rest::Pieces(mut pieces, mut recheck) => {
+                match recheck.during(pieces.recv()).await.ok().flatten() {
+                    Some(Piece::Data(bytes)) => {
+                        Some((Ok(bytes), Some(Rest::Pieces(pieces, recheck))))
+                    }
+                    Some(Piece::End) => None,
+                    Some(Piece::Broken(line)) => {
+                        let (taken, is_taken) = oneshot::channel();
+                        let last = Bytes::from_owner(LastLine { line, _taken: taken });
+                        Some((Ok(last), Some(Rest::Taken(is_taken))))
+                    }
+                    _ => broken,
                 }
-                _ => broken,
-            },
+            }
             Rest::Taken(is_taken) => {
                 // Nothing is ever sent on this channel: the wait ends when the sender is dropped.
                 let _taken = is_taken.await;
@@ -229,7 +237,7 @@ fn streamed(revision: i64, pieces: mpsc::Receiver<Piece>) -> Response {
 
 /// State of a response body that is not complete yet.
 enum Rest {
-    Pieces(mpsc::Receiver<Piece>),
+    Pieces(mpsc::Receiver<Piece>, Box<Recheck>),
     /// The list has failed. The body fails once the connection has written the last line, because
     /// hyper drops unwritten data when a body fails (`poll_write` in its `proto/h1/dispatch.rs`).
     Taken(oneshot::Receiver<Infallible>),

@@ -35,7 +35,9 @@ use tokio::sync::Semaphore;
 
 use super::{
     Limits, Routed,
-    auth::{Credentials, Denials, Identities, ReadGrant, Requester, Unidentified},
+    admission::{Admission, Subject},
+    audit::AuditLine,
+    auth::{Credentials, Denials, Identities, ReadGrant, Recheck, Requester, Unidentified},
     http::target::{Needs, Operation, Target},
     reads::{AnswerMemory, NoRoom, ReadSlot, Reads, stop_node},
 };
@@ -44,7 +46,7 @@ use crate::{
     machine::{Right, View},
     metrics::Metrics,
     net::body_guard::holding,
-    node::Handle,
+    node::{Enforcement, Handle},
     proto::{Outcome, Refused, command::Op},
     storage::rocks::RocksEngine,
 };
@@ -79,7 +81,6 @@ pub(super) struct HttpState {
     max_request_bytes: u64,
     max_txn_ops: usize,
     bodies: BodyReader,
-    reads: Reads,
     /// Allows one hash at a time, because hashing reads the whole store.
     hashing: Arc<Semaphore>,
     /// Allows one count of the keys for the metrics at a time.
@@ -95,48 +96,62 @@ pub(super) struct HttpState {
     is_etcd: bool,
 }
 
-impl Api {
+impl HttpState {
     pub(super) fn new(
-        handle: Handle,
-        limits: Limits,
-        reads: Reads,
+        identities: Identities,
+        limits: &Limits,
         denials: Denials,
         metrics: Metrics,
         logger: Logger,
-    ) -> Self {
-        let shared = Arc::new(HttpState {
-            identities: Identities::new(handle.clone(), limits.authentication),
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            handle: identities.handle().clone(),
+            identities,
             denials,
             has_metrics_port: limits.has_metrics_port,
             is_etcd: limits.is_etcd,
-            handle,
             max_request_bytes: limits.max_request_bytes,
             max_txn_ops: limits.max_txn_ops,
-            bodies: BodyReader::new(limits.body_memory_bytes, limits.body_idle_timeout),
-            reads,
+            bodies: BodyReader::new(limits.body_idle_timeout),
             hashing: Arc::new(Semaphore::new(1)),
             counting: Arc::new(Semaphore::new(1)),
             quota_bytes: limits.quota_backend_bytes,
             metrics,
             logger,
-        });
-        Self { shared, requester: Requester::default() }
+        })
+    }
+}
+
+impl Api {
+    /// Returns the API that acts for the sender of a request.
+    fn for_request(shared: &Arc<HttpState>, head: &Parts) -> Self {
+        let requester = Admission::of(&head.extensions).requester.clone();
+        Self { shared: Arc::clone(shared), requester }
     }
 
-    /// Returns the reader of bodies, which limits their memory.
-    pub(super) fn bodies(&self) -> BodyReader {
-        self.bodies.clone()
+    /// Returns the API for a request that lasts, and the check of the first range that it reads.
+    fn lasting(&self, head: &Parts) -> (Self, Recheck) {
+        let recheck = Recheck::new(self.identities.clone(), Admission::of(&head.extensions), false);
+        (Self { shared: Arc::clone(&self.shared), requester: recheck.requester().clone() }, recheck)
+    }
+
+    fn reads(&self) -> &Reads {
+        self.requester.client().reads()
     }
 
     async fn submit(&self, op: Op) -> Result<Outcome, Refusal> {
+        let line = AuditLine::begin(&self.logger, &self.requester, &op);
         let submitted = self.handle.submit_for(self.requester.caller(), op).await;
+        if let Some(line) = line {
+            line.finish(&submitted);
+        }
         Ok(submitted.inspect_err(|_| {
             self.metrics.proposals_failed.inc();
         })?)
     }
 
     /// Checks that the user is an administrator after everything that was acknowledged so far. When
-    /// the request arrived, a member that was starting or behind may not have known of any users.
+    /// the request arrived, a member that was behind may not have known of any users.
     async fn confirm_admin(&self) -> Result<(), Refusal> {
         self.handle.catch_up().await?;
         let view = self.handle.examine()?;
@@ -178,7 +193,7 @@ impl Api {
         &self,
         read: impl FnOnce() -> Result<T, Fatal> + Send + 'static,
     ) -> Result<T, Refusal> {
-        self.read_with(self.reads.scan_slot().await, read).await
+        self.read_with(self.reads().scan_slot().await, read).await
     }
 
     /// Runs a read that waits for the disk on a blocking thread, after waiting for a slot.
@@ -186,7 +201,7 @@ impl Api {
         &self,
         read: impl FnOnce() -> Result<T, Fatal> + Send + 'static,
     ) -> Result<T, Refusal> {
-        self.read_with(self.reads.disk_slot().await, read).await
+        self.read_with(self.reads().disk_slot().await, read).await
     }
 
     /// Runs a read on a blocking thread, with a slot that was acquired for it.
@@ -212,11 +227,11 @@ impl Api {
         loop {
             let answer = self.read_aside(read.clone()).await??;
             let bytes = usize::try_from(answer.body().size_hint().lower()).unwrap_or(usize::MAX);
-            match self.reads.memory_after(memory.take(), bytes) {
+            match self.reads().memory_after(memory.take(), bytes) {
                 Ok(memory) => return Ok(keeping(answer, memory)),
                 Err(NoRoom) => drop(answer),
             }
-            memory = Some(self.reads.memory_later(bytes).await);
+            memory = Some(self.reads().memory_later(bytes).await);
         }
     }
 
@@ -244,20 +259,53 @@ fn keeping(answer: Response, memory: Option<AnswerMemory>) -> Response {
 #[derive(Debug, Clone, Copy)]
 struct RouteLabel(&'static str);
 
+/// Returns the credentials of a request, and what its answer is about.
+pub(super) fn credentials(state: &HttpState, request: &Request) -> (Credentials, Subject) {
+    let credentials = || Credentials::of_request(request.headers(), request.extensions());
+    // Nothing below matters then, and a stream needs its credentials once users are turned on.
+    if state.handle.enforcement() == Enforcement::Off || lasts(request) {
+        return (credentials(), Subject::Cluster);
+    }
+    let path = request.uri().path();
+    let target = Target::parse(path).ok().filter(|_| !(state.is_etcd && pages::is_reserved(path)));
+    let Some(target) = target else { return (Credentials::None, Subject::Member) };
+    match needs(state, &target, request.method()) {
+        // A probe with a wrong password must not wait for its check.
+        Needs::Nothing => (Credentials::None, Subject::Member),
+        _ if target.is_about_member(request.method()) => (credentials(), Subject::Member),
+        _ => (credentials(), Subject::Cluster),
+    }
+}
+
+/// Returns the credentials that a target needs on the client port.
+fn needs(state: &HttpState, target: &Target, method: &Method) -> Needs {
+    match target.needs(method) {
+        // The page holds no data, and has the form for signing in.
+        needs if *target == Target::Operation(Operation::Ui) => needs,
+        Needs::Nothing | Needs::Optional if state.has_metrics_port => Needs::User,
+        needs => needs,
+    }
+}
+
 /// Answers one request.
 // Not an async function: its future would store the arguments twice, and this future is moved
 // around with every request.
-pub(super) fn answer(api: &Api, request: Request) -> impl Future<Output = Routed> + Send {
+pub(super) fn answer(
+    state: &Arc<HttpState>,
+    request: Request,
+) -> impl Future<Output = Routed> + Send {
     let (head, body) = request.into_parts();
+    let api = Api::for_request(state, &head);
     async move {
+        let api = &api;
+        // While users are off, nobody is a stranger and nobody has a name.
+        let is_open = !api.requester.client().is_stranger() && api.requester.name().is_none();
         let (route, answer) = match Target::parse(head.uri.path()) {
             _ if api.is_etcd && pages::is_reserved(head.uri.path()) => {
                 ("none", Box::pin(pages::answer_reserved(api, &head)).await)
             }
             Ok(Target::Root) if ui::is_visit(&head) => (Operation::Ui.route(), Ok(ui::redirect())),
-            Ok(target) if api.handle.auth_stamp() == 0 => {
-                (target.route(), dispatch(api, target, &head, body).await)
-            }
+            Ok(target) if is_open => (target.route(), dispatch(api, target, &head, body).await),
             Ok(target) => (target.route(), Box::pin(permitted(api, target, &head, body)).await),
             Err(refusal) => ("none", Err(refusal)),
         };
@@ -268,56 +316,44 @@ pub(super) fn answer(api: &Api, request: Request) -> impl Future<Output = Routed
     }
 }
 
-/// Answers a request while authentication is enabled: identifies the user, and checks what the target
-/// needs from everybody.
+/// Answers a request that may need a user: checks what the target needs from everybody.
 async fn permitted(
     api: &Api,
     target: Target,
     head: &Parts,
     body: Body,
 ) -> Result<Response, Refusal> {
-    let needs = match target.needs(&head.method) {
-        // The page holds no data, and has the form for signing in.
-        needs if target == Target::Operation(Operation::Ui) => needs,
-        Needs::Nothing | Needs::Optional if api.has_metrics_port => Needs::User,
-        needs => needs,
-    };
+    let needs = needs(api, &target, &head.method);
     let route = target.route();
-    let credentials = Credentials::of_request(&head.headers, &head.extensions);
-    let mut user = None;
+    let Admission { requester, credentials, failure, .. } = Admission::of(&head.extensions);
     let answer = async {
-        if needs == Needs::Nothing || (needs == Needs::Optional && credentials == Credentials::None)
-        {
-            return dispatch(api, target, head, body).await;
+        if let Some(why) = failure.as_ref().filter(|_| needs != Needs::Nothing) {
+            return Err(why.clone().into());
         }
-        let requester = api.identities.identify(&credentials).await?;
-        user = requester.name().map(str::to_owned);
-        if api.identities.is_outdated(&credentials, &requester) {
+        if api.identities.is_outdated(credentials, requester) {
             return Err(Unidentified::InvalidToken.into());
         }
-        let (auth, caller) = (api.handle.auth(), requester.caller());
         match needs {
-            Needs::Admin => auth.check_admin(caller.as_ref())?,
-            Needs::Nothing | Needs::Optional | Needs::User => auth.check_caller(caller.as_ref())?,
+            Needs::Admin => api.handle.auth().check_admin(requester.caller().as_ref())?,
+            Needs::User => api.handle.auth().check_caller(requester.caller().as_ref())?,
+            Needs::Nothing | Needs::Optional => {}
         }
-        dispatch(&Api { requester, shared: Arc::clone(&api.shared) }, target, head, body).await
+        dispatch(api, target, head, body).await
     };
-    let answer = answer.await;
-    answer.map_err(|refusal| {
-        let refusal = refusal.for_user(user.as_deref(), head, needs == Needs::Admin);
+    answer.await.map_err(|refusal: Refusal| {
+        let refusal = refusal.for_user(requester.name(), head, needs == Needs::Admin);
         if refusal.is_denial() {
-            let origin = head.extensions.get().copied();
             let request = format!("{} {route}", head.method);
-            let claimed = credentials.claimed_name();
-            api.denials.note(user.as_deref(), claimed, &request, origin, refusal.message());
+            api.denials.note(requester, credentials.claimed_name(), &request, refusal.message());
         }
         refusal
     })
 }
 
 /// Answers one request on the port for monitoring, which has probes and metrics only.
-pub(super) async fn monitor(api: &Api, request: Request) -> Routed {
+pub(super) async fn monitor(state: &Arc<HttpState>, request: Request) -> Routed {
     let (head, _) = request.into_parts();
+    let api = &Api::for_request(state, &head);
     let is_read = matches!(head.method, Method::GET | Method::HEAD);
     let (route, answer) = match Target::parse(head.uri.path()) {
         _ if api.is_etcd && pages::is_reserved(head.uri.path()) => {

@@ -14,7 +14,10 @@ use axum::{
 use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{
-    api::{auth::Unidentified, json::text},
+    api::{
+        auth::{Lapse, Unidentified},
+        json::text,
+    },
     error::Rejected,
     proto::{Refused, outcome::Result as Is},
 };
@@ -125,7 +128,7 @@ impl Refusal {
     }
 
     /// Returns the refusal for a client that has to identify itself.
-    fn unauthenticated(message: &'static str) -> Self {
+    pub(crate) fn unauthenticated(message: &'static str) -> Self {
         Self::new(StatusCode::UNAUTHORIZED, "unauthenticated", message)
     }
 
@@ -253,6 +256,15 @@ impl From<Unidentified> for Refusal {
             | Unidentified::AuthNotEnabled => Self::unauthenticated(
                 "the token is not valid, or not any more; log in again (POST /v3/auth/authenticate)",
             ),
+        }
+    }
+}
+
+impl From<Lapse> for Refusal {
+    fn from(lapse: Lapse) -> Self {
+        match lapse {
+            Lapse::Unidentified(why) => why.into(),
+            Lapse::Refused(refused) => refused.into(),
         }
     }
 }

@@ -215,6 +215,19 @@ impl Target {
         }
     }
 
+    /// Returns whether a request with this method shows only the condition of the member.
+    pub(super) fn is_about_member(&self, method: &Method) -> bool {
+        let is_read = matches!(*method, Method::GET | Method::HEAD);
+        is_read
+            && match self {
+                Self::Operation(operation) => *operation != Operation::Hash,
+                Self::Key(key) => is_page(key),
+                // Without a list or a watch, the root leads to the web page.
+                Self::Members | Self::Root => true,
+                _ => false,
+            }
+    }
+
     /// Returns the supported methods, in the form of the `Allow` header.
     pub(super) fn allow(&self) -> &'static str {
         match self {

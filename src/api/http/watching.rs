@@ -29,7 +29,11 @@ use super::{
     response::{JSON_LINES, REVISION},
 };
 use crate::{
-    api::{ACCEL_BUFFERING, UNBUFFERED},
+    api::{
+        ACCEL_BUFFERING, UNBUFFERED,
+        auth::Recheck,
+        budget::{Exhausted, Reservation, Resource, WatchPlace},
+    },
     node::{Handle, WatchControl, WatchNotices},
     proto::{KeyRecord, Refused},
     watch::{Event, Events, Notice, Spec},
@@ -125,6 +129,7 @@ pub(super) async fn answer(
     head: &Parts,
 ) -> Result<Response, Refusal> {
     let Request { spec, form } = Request::parse(key, options, &head.headers)?;
+    let (api, recheck) = api.lasting(head);
     let start = spec.start_revision;
     // A compacted start revision is refused with a status, instead of with an error in a stream
     // that has begun.
@@ -136,6 +141,11 @@ pub(super) async fn answer(
         return Err(Refused::Compacted.into());
     }
     let prev = spec.prev_kv;
+    let _places = reserve_places(&api, &spec).map_err(|Exhausted| {
+        Refusal::overloaded(
+            "too many watches are open on this node; close some, or use another member",
+        )
+    })?;
     let (control, mut notices) = api.handle.watch()?;
     control.open(WATCH, spec).await;
     let revision = match notices.next().await {
@@ -155,7 +165,8 @@ pub(super) async fn answer(
         notices,
         telling: None,
         handle,
-        is_anonymous: api.requester.name().is_none(),
+        recheck,
+        _places,
         _control: control,
     };
     let body = stream::unfold((Some(first), Some(watching)), async |(first, watching)| {
@@ -180,6 +191,11 @@ pub(super) async fn answer(
     Ok(response)
 }
 
+fn reserve_places(api: &Api, spec: &Spec) -> Result<(Reservation, WatchPlace), Exhausted> {
+    let client = api.requester.client();
+    Ok((client.reserve(Resource::WatchStreams, 1)?, client.reserve_watch(spec.bytes())?))
+}
+
 /// Running watch.
 struct WatchSession {
     writer: Writer,
@@ -187,8 +203,8 @@ struct WatchSession {
     /// Changes that are partly written.
     telling: Option<EventCursor>,
     handle: Handle,
-    /// Whether the watch was opened without a user.
-    is_anonymous: bool,
+    recheck: Recheck,
+    _places: (Reservation, WatchPlace),
     /// Dropping this ends the watch.
     _control: WatchControl,
 }
@@ -199,14 +215,13 @@ impl WatchSession {
         if let Some(telling) = self.telling.take() {
             return (self.tell(telling), true);
         }
-        let Ok(notice) = timeout(KEEP_ALIVE, self.notices.next()).await else {
-            return (self.writer.silence(), true);
-        };
+        let waited = self.recheck.during(timeout(KEEP_ALIVE, self.notices.next())).await;
         let end = |refusal: Refusal| (self.writer.end(&refusal), false);
-        // A member that joins serves watches before it has learned that users are enforced.
-        if self.is_anonymous && self.handle.auth_stamp() != 0 {
-            return end(Refused::UserEmpty.into());
-        }
+        let notice = match waited {
+            Ok(Ok(notice)) => notice,
+            Ok(Err(_silent)) => return (self.writer.silence(), true),
+            Err(lapse) => return end(lapse.into()),
+        };
         match notice {
             Some(Notice::Events { compacted, events, .. }) => {
                 (self.tell(EventCursor { events, compacted, next: 0 }), true)

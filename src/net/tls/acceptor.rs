@@ -277,6 +277,7 @@ impl Acceptor {
                 let certificate = Some(Box::new(chain.leaf));
                 return Err(Rejection { error, server_name, certificate, socket, is_probe: false });
             }
+            identity.has_certificate = true;
             identity.common_name = tls.names_users.then(|| chain.leaf.common_name.into());
             credentials.open.register(Usage::Client, presented, lapse.insert(Lapse::default()));
         }

@@ -38,7 +38,7 @@ use crate::{
 };
 
 /// Maximum number of open streams. An idle stream costs little, and an etcd client has a few.
-const MAX_STREAMS: usize = 10_000;
+pub const MAX_WATCH_STREAMS: usize = 12_800;
 
 /// Maximum number of requests of all streams that wait for the hub. The hub falls behind only while
 /// it handles large batches.
@@ -137,7 +137,7 @@ impl WatchStreams {
     }
 
     fn place(&self) -> Result<StreamPermit, Rejected> {
-        let one_more = |open: usize| (open < MAX_STREAMS).then_some(open + 1);
+        let one_more = |open: usize| (open < MAX_WATCH_STREAMS).then_some(open + 1);
         match self.streams.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_more) {
             Ok(_) => Ok(StreamPermit(Arc::clone(&self.streams))),
             Err(open) => Err(Rejected::Overloaded(format!(

@@ -286,7 +286,7 @@ async fn a_stream_ends_when_either_half_is_dropped() {
     control.open(0, spec(0)).await;
 
     let streams: Vec<_> = std::iter::from_fn(|| site.watching.stream().ok()).collect();
-    assert_eq!(streams.len(), MAX_STREAMS - 1);
+    assert_eq!(streams.len(), MAX_WATCH_STREAMS - 1);
     assert!(matches!(site.watching.stream(), Err(Rejected::Overloaded(_))));
 }
 

@@ -1,0 +1,158 @@
+//! Tests that neither strangers nor a single client can take what other clients need.
+
+use std::time::Duration;
+
+use futures_util::{StreamExt as _, future::join_all, stream};
+use metastore::proto::etcdserverpb::{WatchResponse, watch_client::WatchClient};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::TcpStream,
+    time::timeout,
+};
+use tonic::{
+    Code, Status, Streaming,
+    transport::{Channel, Endpoint},
+};
+
+use super::{
+    in_process::{Member, PATIENCE},
+    table::{Caller, ROOT, USER, log_in, set_up},
+};
+
+const WEBSOCKET: &str = "GET /v3/watch HTTP/1.1\r\nHost: localhost\r\nConnection: Upgrade\r\n\
+    Upgrade: websocket\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\r\n";
+
+async fn connect_from(member: &Member, host: u8) -> Channel {
+    let endpoint = Endpoint::from_shared(member.url.clone()).expect("a URL");
+    endpoint.local_address(Some([127, 0, 0, host].into())).connect().await.expect("a connection")
+}
+
+async fn open_stream(
+    channel: &Channel,
+    token: Option<&str>,
+) -> Result<Streaming<WatchResponse>, Status> {
+    let request = Caller::new(channel, token).of(stream::pending());
+    Ok(WatchClient::new(channel.clone()).watch(request).await?.into_inner())
+}
+
+/// Opens streams of watches until one is refused.
+async fn take_all(channel: &Channel, token: Option<&str>) -> Vec<Streaming<WatchResponse>> {
+    let mut streams = Vec::new();
+    loop {
+        match open_stream(channel, token).await {
+            Ok(stream) => streams.push(stream),
+            Err(status) => {
+                assert_eq!(status.code(), Code::ResourceExhausted, "{status}");
+                return streams;
+            }
+        }
+    }
+}
+
+async fn send(member: &Member, text: &str) -> TcpStream {
+    let address = member.url.trim_start_matches("http://");
+    let mut socket = TcpStream::connect(address).await.expect("a connection");
+    socket.write_all(text.as_bytes()).await.expect("send a request");
+    socket
+}
+
+/// Reads from a connection until it has a text, or else until it ends.
+async fn read_until(socket: &mut TcpStream, text: &str) -> String {
+    let mut read = Vec::new();
+    while !String::from_utf8_lossy(&read).contains(text) {
+        match timeout(PATIENCE, socket.read_buf(&mut read)).await.expect("an answer in time") {
+            Ok(0) | Err(_) => break,
+            Ok(_) => {}
+        }
+    }
+    String::from_utf8_lossy(&read).into_owned()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_connection_and_an_address_leave_streams_for_others_while_users_are_off() {
+    let member = Member::start_with(|_, limits| limits.max_lasting = 90).await;
+    let first = take_all(&connect_from(&member, 1).await, None).await;
+    let second = take_all(&connect_from(&member, 1).await, None).await;
+    let other = take_all(&connect_from(&member, 2).await, None).await;
+    assert_eq!([first.len(), second.len(), other.len()], [72, 8, 8]);
+    member.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn strangers_and_one_user_leave_streams_for_another_user() {
+    let member = Member::start_with(|_, limits| limits.max_lasting = 90).await;
+    set_up(&member.channel).await;
+    let strangers = take_all(&connect_from(&member, 1).await, None).await;
+    let token = log_in(&member.channel, USER).await.expect("a login");
+    let mut ann = Vec::new();
+    for host in 1..=3 {
+        ann.extend(take_all(&connect_from(&member, host).await, Some(&token)).await);
+    }
+    let token = log_in(&member.channel, ROOT).await.expect("a login");
+    let root = take_all(&member.channel, Some(&token)).await;
+    assert_eq!([strangers.len(), ann.len(), root.len()], [205, 80, 8]);
+    member.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn whatever_a_stranger_begins_ends_at_a_deadline() {
+    let member = Member::start_with(|config, limits| {
+        config.request_timeout = Duration::from_secs(2);
+        limits.stranger_timeout = Duration::ZERO;
+    })
+    .await;
+    set_up(&member.channel).await;
+    let token = log_in(&member.channel, USER).await.expect("a login");
+    let mut of_user = open_stream(&member.channel, Some(&token)).await.expect("a stream");
+    let mut of_stranger = open_stream(&member.channel, None).await.expect("a stream");
+    let post = |path: &str, body: &str| {
+        format!("POST /v3/{path} HTTP/1.1\r\nHost: localhost\r\nContent-Length: 99\r\n\r\n{body}")
+    };
+    let mut login = send(&member, &post("auth/authenticate", "{")).await;
+    let mut objects = send(&member, &post("watch", r#"{"progress_request":{}}{"#)).await;
+    let mut websocket = send(&member, WEBSOCKET).await;
+
+    for socket in [&mut login, &mut objects] {
+        assert!(read_until(socket, "log in first").await.contains("log in first"));
+    }
+    assert!(read_until(&mut websocket, "its end").await.starts_with("HTTP/1.1 101"));
+    let end = timeout(PATIENCE, of_stranger.message()).await.expect("in time");
+    assert_eq!(end.expect_err("an end").code(), Code::Unavailable);
+    assert!(timeout(Duration::ZERO, of_user.next()).await.is_err(), "the older stream goes on");
+    member.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unfinished_requests_of_strangers_take_no_memory_from_users() {
+    const MEMORY: usize = 1 << 20;
+    const PIECE: usize = 200 << 10;
+    let member = Member::start_with(|_, limits| limits.body_memory_bytes = MEMORY).await;
+    set_up(&member.channel).await;
+    let head = "POST /v3/watch HTTP/1.1\r\nHost: localhost\r\nContent-Length: 300000\r\n\r\n";
+    let request = format!(r#"{head}{{"progress_request":{{}}}}{{"x":"{}"#, "a".repeat(PIECE));
+    let sockets = join_all((0..2 * MEMORY / PIECE).map(|_| send(&member, &request))).await;
+    let answers = stream::iter(sockets)
+        .map(async |mut socket| (read_until(&mut socket, "too many requests").await, socket));
+    let mut answers = answers.buffer_unordered(usize::MAX);
+    let (first, _socket) = answers.next().await.expect("an answer");
+    assert!(first.contains("too many requests"), "{first}");
+
+    let token = log_in(&member.channel, USER).await.expect("a login");
+    let put =
+        member.http.put(format!("{}/a", member.url)).bearer_auth(token).body(vec![0; 3 * PIECE]);
+    assert_eq!(put.send().await.expect("an answer").status(), 204);
+    member.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_write_without_a_user_does_not_reach_the_log() {
+    let member = Member::start().await;
+    set_up(&member.channel).await;
+    let before = member.handle.status().last_index;
+    let stranger = Caller::new(&member.channel, None);
+    for _ in 0..20 {
+        assert!(stranger.put(super::table::put("a")).await.is_err());
+    }
+    assert!(member.handle.status().last_index < before + 20);
+    member.stop().await;
+}
