@@ -64,6 +64,8 @@ pub struct Endpoint {
     timeout: Duration,
     tls: Option<rustls::ClientConfig>,
     client: Client,
+    /// Name and password that every request has.
+    login: Option<(String, String)>,
 }
 
 impl Endpoint {
@@ -96,12 +98,27 @@ impl Endpoint {
             None => ("http", builder.tls_certs_only([])),
         };
         let client = builder.build().map_err(during("make an HTTP client"))?;
-        Ok(Self { id, address, url: format!("{scheme}://{address}"), timeout, tls, client })
+        Ok(Self {
+            id,
+            address,
+            url: format!("{scheme}://{address}"),
+            timeout,
+            tls,
+            client,
+            login: None,
+        })
     }
 
     /// Returns the same endpoint with an empty connection pool.
     pub(crate) fn reconnected(&self) -> Result<Self> {
-        Self::with_tls(self.id, self.address, self.timeout, self.tls.clone())
+        let endpoint = Self::with_tls(self.id, self.address, self.timeout, self.tls.clone())?;
+        Ok(Self { login: self.login.clone(), ..endpoint })
+    }
+
+    /// Returns the same endpoint for a user.
+    #[must_use]
+    pub fn with_login(self, (name, password): (&str, &str)) -> Self {
+        Self { login: Some((name.to_owned(), password.to_owned())), ..self }
     }
 
     /// Returns the address of the client port.
@@ -116,7 +133,11 @@ impl Endpoint {
 
     /// Builds a request, to which the caller may add headers.
     pub fn build(&self, method: Method, path: &str) -> RequestBuilder {
-        self.client.request(method, format!("{}{path}", self.url()))
+        let request = self.client.request(method, format!("{}{path}", self.url()));
+        match &self.login {
+            Some((name, password)) => request.basic_auth(name, Some(password)),
+            None => request,
+        }
     }
 
     /// Sends a request, without retries.

@@ -10,6 +10,7 @@ mod drops;
 mod flood;
 mod scene;
 mod slow;
+mod strangers;
 mod unread;
 mod usage;
 mod watchers;
@@ -91,6 +92,8 @@ enum Kind {
     Flood,
     /// All kinds at once.
     Together,
+    /// Clients without a user, while users are on.
+    Strangers,
 }
 
 const SINGLE: [Kind; 6] =
@@ -106,6 +109,7 @@ impl Kind {
             Self::Drops => "open and drop",
             Self::Flood => "too many proposals",
             Self::Together => "all together",
+            Self::Strangers => "strangers",
         }
     }
 
@@ -120,7 +124,7 @@ impl Kind {
 }
 
 /// Number of measurement windows in a round: one before and one during each abuse.
-const WINDOWS: u32 = 2 * (SINGLE.len() as u32 + 1);
+const WINDOWS: u32 = 2 * (SINGLE.len() as u32 + 2);
 
 /// Maximum length of a window. A longer measurement is split into several rounds.
 const LONGEST_WINDOW: Duration = Duration::from_secs(45);
@@ -170,7 +174,7 @@ impl Options {
     }
 
     fn kinds(&self) -> Vec<Kind> {
-        let all = SINGLE.into_iter().chain([Kind::Together]);
+        let all = SINGLE.into_iter().chain([Kind::Together, Kind::Strangers]);
         let is_due = |kind: &Kind| match &self.only {
             Some(only) => only == kind.name(),
             None => *kind != Kind::Slow || !self.brief,
@@ -203,6 +207,7 @@ impl Options {
             let once = self.brief && name.starts_with("slow connections");
             figures.require(name, rounds * if once { least } else { 2 * least });
         }
+        figures.require("requests of strangers", rounds * strangers::CALLS);
         figures.require("well-behaved questions answered", 100);
         figures.require("acknowledged writes checked", 100);
     }
@@ -228,7 +233,11 @@ pub fn run(binary: &Path, options: &Options) -> Result<Figures> {
         for round in 1..=rounds {
             for kind in options.kinds() {
                 let what = format!("{} ({round} of {rounds})", kind.name());
-                run.abuse(kind, &what).await.during(&what)?;
+                let done = match kind {
+                    Kind::Strangers => run.abuse_with_users(kind, &what).await,
+                    _ => run.abuse(kind, &what).await,
+                };
+                done.during(&what)?;
             }
         }
         run.finish().await
@@ -297,6 +306,11 @@ impl<'a> Run<'a> {
             stop: CancellationToken::new(),
         };
         fill(&scene).await?;
+        strangers::add_administrator(&scene.site(0).endpoint).await?;
+        for site in scene.sites.iter() {
+            let endpoint = site.endpoint.clone().with_login(strangers::LOGIN);
+            group.member_mut(endpoint.id)?.set_endpoint(endpoint);
+        }
         let targets: Vec<_> = group
             .members()
             .iter()
@@ -323,6 +337,17 @@ impl<'a> Run<'a> {
             alone,
             lead,
         })
+    }
+
+    /// Runs one abuse while users are on. Only the well-behaved client has one.
+    async fn abuse_with_users(&mut self, kind: Kind, what: &str) -> Result<()> {
+        let endpoint = self.scene.site(0).endpoint.clone();
+        let token = strangers::turn_users_on(&endpoint).await?;
+        self.bystander.set_token(Some(token.parse().during("use a token")?));
+        self.abuse(kind, what).await?;
+        strangers::turn_users_off(&endpoint, &token).await?;
+        self.bystander.set_token(None);
+        Ok(())
     }
 
     /// Runs one abuse: measures the client alone, then during the abuse, then checks that the
@@ -446,6 +471,7 @@ async fn act(kind: Kind, scene: Scene, ready: Ready) -> Result<()> {
         Kind::Unread => unread::run(scene, ready).await,
         Kind::Drops => drops::run(scene, ready).await,
         Kind::Flood => flood::run(scene, ready).await,
+        Kind::Strangers => strangers::run(scene, ready).await,
         // This kind is started as all of the others.
         Kind::Together => Ok(()),
     }
@@ -496,7 +522,7 @@ mod tests {
     #[test]
     fn long_runs_are_split_into_rounds() {
         let plan = |minutes| options(minutes).plan();
-        assert_eq!(plan(0.7), (1, Duration::from_secs(3)));
+        assert_eq!(plan(0.8), (1, Duration::from_secs(3)));
         assert_eq!(plan(10.0).0, 1);
         let (rounds, window) = plan(20.0);
         assert_eq!(rounds, 2);
@@ -505,10 +531,10 @@ mod tests {
 
     #[test]
     fn each_abuse_runs_alone_before_all_run_together() {
-        assert_eq!(options(1.0).kinds().last(), Some(&Kind::Together));
+        assert_eq!(options(1.0).kinds()[SINGLE.len()], Kind::Together);
         let only = Options { only: Some("never read".to_owned()), ..options(1.0) };
         assert_eq!(only.kinds(), [Kind::Unread]);
         let brief = Options { brief: true, ..options(1.0) };
-        assert_eq!(brief.kinds().len(), SINGLE.len());
+        assert_eq!(brief.kinds().len(), SINGLE.len() + 1);
     }
 }

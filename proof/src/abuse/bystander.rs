@@ -12,15 +12,18 @@ use std::{
     time::{Duration, Instant},
 };
 
-use metastore_proto::etcdserverpb::{PutRequest, RangeRequest, kv_client::KvClient};
+use metastore_proto::etcdserverpb::{
+    AuthenticateRequest, PutRequest, RangeRequest, auth_client::AuthClient, kv_client::KvClient,
+};
 use reqwest::Method;
 use tokio::{
-    sync::Semaphore,
+    sync::{Semaphore, watch},
     task::{JoinHandle, JoinSet},
     time::{MissedTickBehavior, interval, timeout},
 };
-use tonic::transport::Channel;
+use tonic::{Request, metadata::AsciiMetadataValue, transport::Channel};
 
+use super::strangers::LOGIN;
 use crate::{
     Failure, Result,
     history::End,
@@ -31,6 +34,10 @@ use crate::{
 
 /// Requests per second to all members together: HTTP and gRPC, reads and writes in turn.
 const PER_SECOND: u64 = 120;
+
+/// Interval between two logins while users are on, in requests. It is a multiple of neither the number
+/// of members nor that of the kinds of requests.
+const LOGIN_EVERY: u64 = 121;
 
 /// Timeout of a request: longer than the members' own.
 const LIMIT: Duration = Duration::from_secs(10);
@@ -81,6 +88,7 @@ pub struct Fared {
 /// The well-behaved client. Dropping it ends it.
 pub struct Bystander {
     window: Arc<Mutex<Arc<Window>>>,
+    token: watch::Sender<Option<AsciiMetadataValue>>,
     task: JoinHandle<()>,
 }
 
@@ -90,6 +98,8 @@ struct Reached {
     endpoint: Endpoint,
     channel: Channel,
     ledger: Arc<Ledger>,
+    /// Token for gRPC while users are on. HTTP requests always have the password.
+    token: watch::Receiver<Option<AsciiMetadataValue>>,
 }
 
 impl Window {
@@ -123,14 +133,25 @@ impl Bystander {
     /// When the clients cannot be created.
     pub fn start(targets: &[Target], ledger: &Arc<Ledger>) -> Result<Self> {
         let mut members = Vec::new();
+        let token = watch::Sender::new(None);
         for target in targets {
-            let endpoint = Endpoint::new(target.id, target.address, LIMIT)?;
+            let endpoint = Endpoint::new(target.id, target.address, LIMIT)?.with_login(LOGIN);
             let channel = target.channel()?;
-            members.push(Reached { endpoint, channel, ledger: Arc::clone(ledger) });
+            members.push(Reached {
+                endpoint,
+                channel,
+                ledger: Arc::clone(ledger),
+                token: token.subscribe(),
+            });
         }
         let window = Arc::new(Mutex::new(Arc::<Window>::default()));
         let task = tokio::spawn(ask(members, Arc::clone(&window)));
-        Ok(Self { window, task })
+        Ok(Self { window, token, task })
+    }
+
+    /// Sets the token for the time in which users are on. The client then also logs in now and then.
+    pub fn set_token(&self, token: Option<AsciiMetadataValue>) {
+        self.token.send_replace(token);
     }
 
     /// Measures the client for this time.
@@ -192,9 +213,22 @@ async fn ask(members: Vec<Reached>, window: Arc<Mutex<Arc<Window>>>) {
 }
 
 impl Reached {
+    fn request<T>(&self, message: T) -> Request<T> {
+        let mut request = Request::new(message);
+        if let Some(token) = self.token.borrow().clone() {
+            request.metadata_mut().insert("token", token);
+        }
+        request
+    }
+
     async fn ask(self, kind: u64, number: u64) -> Outcome {
         let key = format!("modest/{}", number % 100);
-        let client = KvClient::new(self.channel);
+        if number.is_multiple_of(LOGIN_EVERY) && self.token.borrow().is_some() {
+            let login =
+                AuthenticateRequest { name: LOGIN.0.to_owned(), password: LOGIN.1.to_owned() };
+            return of_call(AuthClient::new(self.channel).authenticate(login).await);
+        }
+        let client = KvClient::new(self.channel.clone());
         match kind {
             0 => match self.ledger.write(&self.endpoint).await {
                 Told::Acknowledged(_) => Outcome::Answered,
@@ -204,7 +238,7 @@ impl Reached {
             1 => {
                 let value = number.to_string().into();
                 let put = PutRequest { key: key.into(), value, ..PutRequest::default() };
-                of_call(client.max_decoding_message_size(1 << 20).put(put).await)
+                of_call(client.max_decoding_message_size(1 << 20).put(self.request(put)).await)
             }
             2 => {
                 let reply = self.endpoint.request(Method::GET, &format!("/{key}"), "").await;
@@ -216,7 +250,7 @@ impl Reached {
             }
             _ => {
                 let range = RangeRequest { key: key.into(), ..RangeRequest::default() };
-                of_call(client.max_decoding_message_size(1 << 20).range(range).await)
+                of_call(client.max_decoding_message_size(1 << 20).range(self.request(range)).await)
             }
         }
     }
