@@ -155,9 +155,10 @@ impl Jwt {
                 return Err(Fatal::new("--auth-token names no key", "add priv-key=FILE"));
             }
         };
-        let jwt = Self { method: name, signer, verifier, ttl: options.ttl };
+        // With a short lifetime, the check's token could expire before it is verified.
+        let jwt = Self { method: name, signer, verifier, ttl: Duration::from_secs(3600) };
         jwt.check_pair()?;
-        Ok(jwt)
+        Ok(Self { ttl: options.ttl, ..jwt })
     }
 
     /// Refuses two keys that do not belong together.
