@@ -25,7 +25,7 @@ pub use metastore_ctl::quantity::{
 };
 pub use place::{MEMBER, check_path, member_data, printable, stored_members};
 pub use slips::too_short;
-pub use tls::{Side, Tls, TlsPort, TlsVersion, parse_names};
+pub use tls::{MAX_VALIDITY_YEARS, Side, Tls, TlsPort, TlsVersion, has_usable_suite, parse_names};
 pub use urls::{
     ClusterEntry, client_url, http_url, is_https, is_unspecified, normalize_host,
     normalize_peer_url, normalize_url, parse_cluster, parse_id, read_cluster, socket_path,

@@ -1,6 +1,7 @@
 //! Runs a node and its client API, from start to stop.
 
 mod listeners;
+mod root_password;
 mod signals;
 mod supervisor;
 mod workers;
@@ -25,6 +26,8 @@ use crate::{
     node::Node,
 };
 
+pub use root_password::RootPassword;
+
 use listeners::Listeners;
 use signals::{Signals, Stop};
 use workers::Workers;
@@ -37,6 +40,18 @@ const DRAIN_TIMEOUT: Duration = Duration::from_millis(1000);
 /// # Errors
 /// Fails if the node cannot start or cannot continue.
 pub fn run(config: Config, logger: Logger) -> Result<(), Fatal> {
+    run_until_set(config, None, logger)
+}
+
+/// Runs a node like [`run`]. With a new password for root, stops it once that is set.
+///
+/// # Errors
+/// Fails like [`run`], and if the password cannot be set.
+pub fn run_until_set(
+    config: Config,
+    password: Option<RootPassword>,
+    logger: Logger,
+) -> Result<(), Fatal> {
     // There are two runtimes, so that messages between members never wait behind client requests. A
     // heartbeat that waits there can cost a leader its leadership.
     let processors = available_parallelism().map_or(1, usize::from);
@@ -53,7 +68,7 @@ pub fn run(config: Config, logger: Logger) -> Result<(), Fatal> {
     let node = {
         let (clients, logger) = (clients.handle().clone(), logger.clone());
         let run_node = move || {
-            let outcome = members.block_on(serve(config, &clients, &stop, logger));
+            let outcome = members.block_on(serve(config, password, &clients, &stop, logger));
             // The receiver waits for this message, unless a signal has ended the start.
             let _given_up = ended.send(End::Served(outcome));
             members
@@ -90,19 +105,32 @@ enum End {
     WhileStarting(&'static str),
 }
 
-async fn serve(config: Config, clients: &Handle, stop: &Stop, logger: Logger) -> Result<(), Fatal> {
+async fn serve(
+    config: Config,
+    password: Option<RootPassword>,
+    clients: &Handle,
+    stop: &Stop,
+    logger: Logger,
+) -> Result<(), Fatal> {
     let mut serving = Serving::start(config, clients, logger.clone()).await?;
     stop.has_started();
     let handle = serving.node.handle();
-    let notify_ready = async {
+    let after_joining = async {
         if handle.until_joined().await {
             supervisor::ready(&logger);
         }
-        std::future::pending().await
+        match &password {
+            Some(password) => password.set(&handle, &logger).await,
+            None => std::future::pending().await,
+        }
     };
     let ended = tokio::select! {
         biased;
-        never = notify_ready => never,
+        set = after_joining => {
+            supervisor::stopping(&logger);
+            serving.node.hand_over().await;
+            set
+        }
         ended = serving.node.ended() => {
             supervisor::stopping(&logger);
             ended

@@ -4,6 +4,8 @@
 mod answers;
 #[path = "tls/authority.rs"]
 mod authority;
+#[path = "etcd_command_line/corners.rs"]
+mod corners;
 #[path = "etcd_command_line/deployments.rs"]
 mod deployments;
 #[path = "etcd_command_line/directory.rs"]
@@ -31,6 +33,8 @@ mod metrics;
 #[path = "etcd_command_line/pages.rs"]
 mod pages;
 mod process;
+#[path = "etcd_command_line/root_password.rs"]
+mod root_password;
 #[path = "etcd_command_line/site.rs"]
 mod site;
 

@@ -1,6 +1,11 @@
 //! Runs the node or the command that the settings ask for.
 
-use std::{path::Path, sync::mpsc, thread, time::Duration};
+use std::{
+    path::{Path, PathBuf},
+    sync::mpsc,
+    thread,
+    time::Duration,
+};
 
 use slog::{Logger, info, warn};
 
@@ -10,7 +15,7 @@ use crate::{
     error::Fatal,
     logging,
     node::{MemberDir, check_not_restoring, stored_member_id},
-    run,
+    run::{self, RootPassword},
     snapshot::EtcdDir,
     storage::{own_files::RAFT, private},
 };
@@ -27,6 +32,7 @@ impl Settings {
     /// error names the variables that set the options it mentions.
     pub fn run(self) -> Result<(), Fatal> {
         let Cli { command, node } = self.cli.clone();
+        let password_file = node.users.reset_root_password_file.clone();
         let outcome = match command {
             Some(command) => {
                 self.print_warnings();
@@ -34,7 +40,7 @@ impl Settings {
             }
             // The reason for the error may be a misspelt variable.
             None => match node.into_config().inspect_err(|_| self.print_warnings()) {
-                Ok(config) => start(config, &self.warnings),
+                Ok(config) => start(config, password_file, &self.warnings),
                 Err(fatal) => Err(fatal),
             },
         };
@@ -98,16 +104,22 @@ fn refuse_etcd_dir(dir: &Path) -> Result<(), Fatal> {
 }
 
 /// Runs the node. All log lines are written when this function returns.
-fn start(config: Config, warnings: &[String]) -> Result<(), Fatal> {
+fn start(config: Config, password_file: Option<PathBuf>, warnings: &[String]) -> Result<(), Fatal> {
     let (logger, _flushes_when_dropped) = logging::start(config.log_format, config.log_level);
     for warning in warnings {
         warn!(logger, "{}", warning);
     }
-    start_logged(config, logger)
+    start_logged(config, password_file, logger)
 }
 
-/// Runs the node with a log that has been started.
-pub(super) fn start_logged(config: Config, logger: Logger) -> Result<(), Fatal> {
+/// Runs the node with a log that has been started. With a file that holds a new password for root,
+/// runs it only until that is set.
+pub(super) fn start_logged(
+    config: Config,
+    password_file: Option<PathBuf>,
+    logger: Logger,
+) -> Result<(), Fatal> {
+    let password = password_file.map(|file| RootPassword::read(&file, &config)).transpose()?;
     for warning in config.warnings() {
         warn!(logger, "{}", warning);
     }
@@ -117,7 +129,7 @@ pub(super) fn start_logged(config: Config, logger: Logger) -> Result<(), Fatal> 
     }
     raise_open_file_limit(&logger);
     close_to_others(&config, &logger);
-    run::run(config, logger)
+    run::run_until_set(config, password, logger)
 }
 
 /// Returns whether this is an optimised program whose RocksDB lacks the flags of

@@ -1,6 +1,6 @@
 //! Options for users: kind and lifetime of tokens, and the cost of password hashes.
 
-use std::time::Duration;
+use std::{path::PathBuf, time::Duration};
 
 use crate::{
     config::{TokenKind, Users, parse_count, parse_duration},
@@ -8,7 +8,10 @@ use crate::{
 };
 
 /// Costs that bcrypt supports.
-const COSTS: std::ops::RangeInclusive<u32> = 4..=31;
+pub(super) const COSTS: std::ops::RangeInclusive<u32> = 4..=31;
+
+/// Maximum of `--auth-token-ttl`: one year.
+pub(super) const MAX_TOKEN_TTL: Duration = Duration::from_secs(366 * 24 * 3600);
 
 /// Options for users.
 #[derive(Debug, Clone, clap::Args)]
@@ -28,6 +31,12 @@ pub struct AuthArgs {
     #[arg(long, env = "METASTORE_BCRYPT_COST", hide_env = true, value_name = "N")]
     #[arg(default_value = "10", value_parser = parse_count::<u32>, help_heading = "Users")]
     pub bcrypt_cost: u32,
+
+    /// File with a new password for the user root. The member sets it for the whole cluster, and
+    /// ends.
+    #[arg(long, env = "METASTORE_RESET_ROOT_PASSWORD_FILE", hide_env = true, value_name = "FILE")]
+    #[arg(help_heading = "Users")]
+    pub reset_root_password_file: Option<PathBuf>,
 }
 
 /// Parses a duration. A bare number is seconds, as in etcd.
@@ -50,7 +59,7 @@ impl AuthArgs {
             return Err(Fatal::new(what, "use 4 to 31; the default is 10"));
         }
         let ttl = self.auth_token_ttl;
-        if ttl.is_zero() || ttl > Duration::from_secs(366 * 24 * 3600) {
+        if ttl.is_zero() || ttl > MAX_TOKEN_TTL {
             let what = format!("--auth-token-ttl is {ttl:?}");
             return Err(Fatal::new(what, "use 1s to one year; the default is 300s"));
         }

@@ -61,32 +61,40 @@ pub struct Listener {
 }
 
 impl Listener {
+    /// Refuses what etcd refuses in any list of URLs, whatever the host is.
+    ///
+    /// # Errors
+    /// Returns the reason, in etcd's words.
+    pub fn check_form(text: &str) -> Result<(), String> {
+        let (scheme, rest) = text.split_once("://").unwrap_or_default();
+        let authority = rest.strip_suffix('/').unwrap_or(rest);
+        let is_number = |port: &str| port.bytes().all(|byte| byte.is_ascii_digit());
+        let has_port = authority.rsplit_once(':').is_some_and(|(_, port)| is_number(port));
+        let reason = match scheme.to_ascii_lowercase().as_str() {
+            "http" | "https" if authority.contains('/') => "URL must not contain a path",
+            "http" | "https" if !has_port => "URL address does not have the form \"host:port\"",
+            "http" | "https" | "unix" | "unixs" => return Ok(()),
+            _ => "URL scheme must be http, https, unix, or unixs",
+        };
+        Err(format!("{reason}: {text}"))
+    }
+
     /// Parses a URL with the scheme http, https, unix or unixs.
     ///
     /// # Errors
     /// Returns the reason, in etcd's words where it has some.
     pub fn parse(text: &str, purpose: Purpose) -> Result<Self, String> {
         let text = text.trim();
-        let (scheme, rest) = text.split_once("://").unwrap_or_default();
+        Self::check_form(text)?;
         let normal = |url: &str| normalize_url(url).map_err(|why| format!("{why}: {text}"));
-        let (url, port) = match scheme.to_ascii_lowercase().as_str() {
-            "unix" | "unixs" => (normal(text)?, 0),
-            "http" | "https" => {
-                let authority = rest.strip_suffix('/').unwrap_or(rest);
-                if authority.contains('/') {
-                    return Err(format!("URL must not contain a path: {text}"));
-                }
-                let parts = authority.rsplit_once(':');
-                let Some((host, Ok(port))) = parts.map(|(host, port)| (host, port.parse())) else {
-                    return Err(format!(
-                        "URL address does not have the form \"host:port\": {text}"
-                    ));
-                };
-                let host = if host.is_empty() { "0.0.0.0" } else { host };
+        let (url, port) = match text.trim_end_matches('/').rsplit_once(':') {
+            Some((start, port)) if text.starts_with(['h', 'H']) => {
+                let port = port.parse().map_err(|_| format!("invalid port: {text}"))?;
+                let any_host = if start.ends_with("://") { "0.0.0.0" } else { "" };
                 // Other URLs may not have port 0, so the port is kept apart.
-                (normal(&format!("{scheme}://{host}:1"))?, port)
+                (normal(&format!("{start}{any_host}:1"))?, port)
             }
-            _ => return Err(format!("URL scheme must be http, https, unix, or unixs: {text}")),
+            _ => (normal(text)?, 0),
         };
         let address = match socket_path(&url) {
             Some(path) => ListenAddress::Unix(path.into()),

@@ -6,7 +6,7 @@ use super::{Config, is_https};
 use crate::error::Fatal;
 
 /// Maximum of `--self-signed-cert-validity`, in years.
-const MAX_VALIDITY_YEARS: u32 = 100;
+pub const MAX_VALIDITY_YEARS: u32 = 100;
 
 /// Cipher suites of TLS 1.2 that rustls has, by the names that Go and rustls share.
 const SUITES: [&str; 6] = [
@@ -291,6 +291,15 @@ impl Tls {
         });
         left_out.into_iter().chain(mixed).chain(open).collect()
     }
+}
+
+/// Returns whether connections up to this version are possible with a list of suites. An empty
+/// list stands for all. An unknown name counts as usable, so that [`Tls::check`] reports it.
+pub fn has_usable_suite(suites: &[String], max_version: TlsVersion) -> bool {
+    let is_too_new = |suite: &str| {
+        max_version < TlsVersion::Tls13 && SUITES_OF_TLS13.contains(&canonical(suite).as_str())
+    };
+    suites.is_empty() || suites.iter().any(|suite| !is_absent(suite) && !is_too_new(suite))
 }
 
 /// Returns the name of a suite without Go's old short forms.

@@ -325,7 +325,9 @@ pub fn normalize_host(text: &str) -> Result<String, String> {
     let name_byte = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
     let label =
         |label: &str| !label.is_empty() && label.len() <= 63 && label.bytes().all(name_byte);
-    if text.len() > 253 || !text.split('.').all(label) {
+    // A final dot stays: it keeps the resolver from trying its search domains.
+    let name = text.strip_suffix('.').unwrap_or(text);
+    if name.len() > 253 || !name.split('.').all(label) {
         return Err("its host is not a name or an address".into());
     }
     Ok(text.to_ascii_lowercase())
@@ -505,6 +507,7 @@ mod tests {
             ("http://127.0.0.1:12379", "http://127.0.0.1:12379"),
             ("http://Node-1.Example.com:1/", "http://node-1.example.com:1"),
             ("http://a", "http://a:80"),
+            ("http://A.example.:1", "http://a.example.:1"),
             ("http://store_1:0080", "http://store_1:80"),
             ("http://[0:0::1]:5", "http://[::1]:5"),
             ("http://[::1]", "http://[::1]:80"),
@@ -543,6 +546,7 @@ mod tests {
             "http://1.2.3:5",
             "http://1.2.3.256:5",
             "http://a..b:1",
+            "http://a..:1",
             "http://a b:1",
             "http://a%20b:1",
             "http://ä:1",

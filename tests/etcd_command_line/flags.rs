@@ -72,7 +72,14 @@ async fn each_flag_without_an_effect_says_so_once() {
 #[tokio::test]
 async fn unsupported_flags_are_refused_but_a_restart_ignores_discovery() {
     let (place, own) = (Place::new(), alone(&free_url()));
-    let gone = [("enable-v2", "true"), ("proxy", "on"), ("debug", "1"), ("log-output", "stderr")];
+    let gone = [
+        ("enable-v2", "true"),
+        ("proxy", "on"),
+        ("debug", "1"),
+        ("log-output", "stderr"),
+        ("discovery", "other"),
+        ("discovery-proxy", "other"),
+    ];
     for (name, value) in rows("R").chain(gone) {
         let command = place.with_flags(&format!("{own} --{name}={value}"));
         assert_refused(command, 1, "is not supported; ");
@@ -86,6 +93,8 @@ fn mistakes_have_the_exit_codes_and_texts_of_etcd() {
     let (place, own) = (Place::new(), alone(&free_url()));
     for (flags, code, text) in [
         ("--bogus", 2, "flag provided but not defined: -bogus"),
+        ("--port=1", 2, "flag provided but not defined: -port; use --listen-client-urls"),
+        ("--request-timeout=soon", 2, "invalid value \"soon\" for flag -request-timeout"),
         ("--experimental-name=a", 2, "flag provided but not defined"),
         ("--snapshot-count=-1", 2, "invalid value \"-1\" for flag -snapshot-count: parse error"),
         ("--raft-read-timeout=5x", 2, "parse error"),
@@ -159,10 +168,37 @@ client-transport-security:
         ("corrupt-check-time: 5s", "corrupt-check-time must be a number of nanoseconds"),
         ("snapshot-count: '5'", "snapshot-count must be a number"),
         ("peer-transport-security: true", "must consist of `key: value` entries"),
+        ("request-timeout: 5000", "request-timeout must be a duration such as 5s"),
         ("a: &a [*a]", "an anchor contains itself"),
         ("a: 'open", "line"),
     ] {
         fs::write(place.path("wrong.yml"), format!("{text}{line}")).expect("write the file");
         assert_refused(place.with_flags("--config-file wrong.yml"), 1, reason);
+    }
+}
+
+/// Go's `VerifyHostname` compares a name that has a `*` literally.
+#[tokio::test]
+async fn an_allowed_wildcard_admits_only_certificates_with_that_very_name() {
+    let place = Place::new();
+    let authority = Authority::new(place.0.path(), "ca");
+    authority.issue("member", |_| {});
+    let clients = url("https", free_port());
+    let tls = "--cert-file=member.pem --key-file=member-key.pem --trusted-ca-file=ca.pem \
+               --client-cert-allowed-hostname=*.apps.test,web.sites.test.";
+    let _member = place.serving(&format!("{} {tls}", alone(&clients))).await;
+    for (name, expected) in [
+        ("*.apps.test", Some(200)),
+        ("one.apps.test", None),
+        ("*.sites.test", Some(200)),
+        ("WEB.sites.test", Some(200)),
+        ("*.test", None),
+    ] {
+        let name_it = |params: &mut rcgen::CertificateParams| {
+            params.subject_alt_names = vec![rcgen::SanType::DnsName(name.try_into().expect(name))];
+        };
+        let files = authority.issue("client", name_it);
+        let client = client().tls_backend_preconfigured(authority.client(Some(&files)));
+        assert_eq!(status(client, &format!("{clients}/version")).await, expected, "{name}");
     }
 }

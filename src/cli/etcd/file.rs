@@ -5,9 +5,9 @@ use std::{collections::BTreeMap, fs::File, io::Read as _, rc::Rc};
 use saphyr_parser::{Event, Parser, ScalarStyle, StrInput};
 
 use super::{
-    flags::{self, CLIENT_ALLOWED_CN, Flag, ValueKind},
+    flags::{self, CLIENT_ALLOWED_CN, Effect, Flag, ValueKind},
     given::Given,
-    values::normalize,
+    values::parse_integer,
 };
 
 /// Limits on the file, far beyond any real one.
@@ -34,7 +34,17 @@ const SECURITY: [(&str, &str, &str); 10] = [
 ];
 
 /// Flags that are not keys of the file.
-const ONLY_FLAGS: [&str; 5] = ["config-file", "discovery-fallback", "version", "help", "h"];
+const ONLY_FLAGS: [&str; 7] = [
+    "config-file",
+    "discovery-fallback",
+    "discovery-token",
+    "discovery-endpoints",
+    "version",
+    "help",
+    "h",
+];
+
+const NANOS_PER_MILLI: i128 = 1_000_000;
 
 /// Value in the file.
 enum Node {
@@ -78,6 +88,9 @@ impl Loader<'_> {
                 "" | "~" | "null" | "Null" | "NULL" => (Node::Null, anchor),
                 _ => (Node::Plain(text.into_owned()), anchor),
             },
+            Event::Scalar(text, _, anchor, Some(tag)) if tag.suffix != "str" => {
+                (Node::Plain(text.into_owned()), anchor)
+            }
             Event::Scalar(text, _, anchor, _) => (Node::Quoted(text.into_owned()), anchor),
             Event::SequenceStart(anchor, _) => (Node::List(self.children(depth)?), anchor),
             Event::MappingStart(anchor, _) => (map(&self.children(depth)?)?, anchor),
@@ -102,23 +115,40 @@ fn map(children: &[Rc<Node>]) -> Result<Node, String> {
         entries.insert(key.text().unwrap_or_default().to_ascii_lowercase(), Rc::clone(value));
     }
     if let Some(merged) = entries.remove("<<") {
-        let Node::Map(merged) = &*merged else { return Err("`<<` must name one map".into()) };
-        entries = merged.clone().into_iter().chain(entries).collect();
+        let sources = match &*merged {
+            Node::List(sources) => sources.as_slice(),
+            _ => std::slice::from_ref(&merged),
+        };
+        // The map's own entries win, then those of earlier sources.
+        for source in sources {
+            let Node::Map(source) = &**source else { return Err("`<<` must name maps".into()) };
+            entries = source.clone().into_iter().chain(entries).collect();
+        }
     }
     Ok(Node::Map(entries))
 }
 
 /// Returns the settings in a file, or the reason why it cannot be used.
 pub(super) fn read(path: &str) -> Result<Given, String> {
-    let mut text = String::new();
-    let size = File::open(path).and_then(|file| file.take(MAX_BYTES + 1).read_to_string(&mut text));
+    let mut bytes = Vec::new();
+    let size = File::open(path).and_then(|file| file.take(MAX_BYTES + 1).read_to_end(&mut bytes));
     if size.map_err(|error| error.to_string())? as u64 > MAX_BYTES {
         return Err("it is larger than 1 MiB".to_owned());
     }
-    parse(&text)
+    parse(&decode(bytes).ok_or("it is neither UTF-8 nor UTF-16")?)
 }
 
-fn parse(text: &str) -> Result<Given, String> {
+/// Decodes UTF-8, or UTF-16 with a byte order mark, which PowerShell writes.
+fn decode(bytes: Vec<u8>) -> Option<String> {
+    let unit = match bytes.first_chunk() {
+        Some([0xff, 0xfe]) => u16::from_le_bytes,
+        Some([0xfe, 0xff]) => u16::from_be_bytes,
+        _ => return String::from_utf8(bytes).ok(),
+    };
+    char::decode_utf16(bytes.as_chunks().0.iter().copied().map(unit)).map(Result::ok).collect()
+}
+
+pub(super) fn parse(text: &str) -> Result<Given, String> {
     let events = Parser::new_from_str(text.trim_start_matches('\u{feff}'));
     let root = Loader { events, anchors: BTreeMap::new() }.node(0)?;
     let mut given = Given::default();
@@ -162,31 +192,68 @@ fn flag_in(section: &str, key: &str) -> Option<&'static Flag> {
 /// Stores the value of a key, if it has one. Ignores unknown keys, as etcd does.
 fn set(given: &mut Given, flag: Option<&Flag>, key: &str, node: &Node) -> Result<(), String> {
     let Some(flag) = flag.filter(|_| !matches!(node, Node::Null)) else { return Ok(()) };
+    let stored = flag_value(flag, node).and_then(|value| {
+        // Files that programs write have the zero value for every setting that they leave open.
+        let is_unset = match flag.name {
+            "auth-token" => false,
+            "self-signed-cert-validity" => value == "0",
+            _ => value.is_empty(),
+        };
+        if is_unset {
+            Ok(())
+        } else {
+            given.parse(flag, &value).map_err(|why| format!("is invalid: {why}"))
+        }
+    });
+    match stored {
+        // Some of these are no keys of etcd's file, so that it starts with any value.
+        Err(why) if flag.effect == Effect::Ignored => {
+            given.warnings.push(format!("{key} {why}, but has no effect in metastore"));
+            Ok(())
+        }
+        stored => stored.map_err(|why| format!("{key} {why}")),
+    }
+}
+
+/// Returns a value as the command line has it, or the reason why it has the wrong type.
+fn flag_value(flag: &Flag, node: &Node) -> Result<String, String> {
     let plain = node.text().filter(|_| matches!(node, Node::Plain(_)));
-    let number = plain.and_then(|text| text.replace('_', "").parse::<i128>().ok());
-    let (value, expected) = match (flag.kind, node) {
-        (ValueKind::Switch, _) => {
+    let number = plain.and_then(whole_number);
+    let (value, expected) = match (flag.kind, node, number) {
+        (ValueKind::Switch, ..) => {
             (plain.and_then(switch).map(|it| it.to_string()), "true or false")
         }
-        (ValueKind::Number | ValueKind::Signed, _) => (number.map(|it| it.to_string()), "a number"),
-        (ValueKind::Duration, _) => (number.map(|it| format!("{it}ns")), "a number of nanoseconds"),
-        (ValueKind::List, Node::List(items)) => {
-            let items: Option<Vec<_>> = items.iter().map(|item| item.text()).collect();
+        (ValueKind::Number | ValueKind::Signed, ..) => {
+            (number.map(|it| it.to_string()), "a number")
+        }
+        (ValueKind::Duration, ..) => {
+            (number.map(|it| format!("{it}ns")), "a number of nanoseconds")
+        }
+        // Less than a millisecond was meant in another unit.
+        (ValueKind::OwnDuration, _, Some(nanos)) => (
+            (nanos % NANOS_PER_MILLI == 0).then(|| format!("{}ms", nanos / NANOS_PER_MILLI)),
+            "a duration such as 5s, or whole milliseconds in nanoseconds",
+        ),
+        (ValueKind::List, Node::List(items), _) => {
+            let items = items.iter().filter(|item| !matches!(***item, Node::Null));
+            let items: Option<Vec<_>> = items.map(|item| item.text()).collect();
             (items.map(|items| items.join(",")), "a list of strings")
+        }
+        (_, _, Some(number)) if flag.effect == Effect::Own || flag.name.ends_with("-retention") => {
+            (Some(number.to_string()), "")
         }
         _ => (node.text().map(str::to_owned), "a string"),
     };
-    let value = value.ok_or_else(|| format!("{key} must be {expected}"))?;
-    // Files that programs write have the zero value for every setting that they leave open.
-    let is_unset = match flag.name {
-        "auth-token" => false,
-        "self-signed-cert-validity" => value == "0",
-        _ => value.is_empty(),
-    };
-    if !is_unset {
-        given.set(flag, normalize(flag.kind, &value).map_err(|why| format!("{key}: {why}"))?);
-    }
-    Ok(())
+    value.ok_or_else(|| format!("must be {expected}"))
+}
+
+/// Parses a whole number, also one that is written as a float: Helm writes `8.589934592e+09`.
+fn whole_number(text: &str) -> Option<i128> {
+    parse_integer(text).or_else(|| {
+        let float: f64 = text.replace('_', "").parse().ok()?;
+        // The fraction of an infinity is not a number. The cast saturates.
+        (float.fract() == 0.0).then_some(float as i128)
+    })
 }
 
 /// Parses a boolean of YAML 1.1, the version that etcd reads.
@@ -218,6 +285,20 @@ mod tests {
             let given = parse(&yaml).expect("YAML");
             prop_assert_eq!((given.value("name"), given.is_on("peer-auto-tls")), (&*name, is_on));
             prop_assert_eq!(parse(&json.to_string()), Ok(given));
+        }
+
+        #[test]
+        fn a_whole_number_may_be_written_as_a_float(quota in 0..1_u64 << 53) {
+            let given = parse(&format!("quota-backend-bytes: {:e}", quota as f64)).expect("YAML");
+            prop_assert_eq!(given.number("quota-backend-bytes"), quota);
+        }
+
+        #[test]
+        fn utf16_is_decoded_in_both_orders(text in "\u{feff}\\PC{0,8}") {
+            for bytes in [u16::to_le_bytes, u16::to_be_bytes] {
+                let decoded = decode(text.encode_utf16().flat_map(bytes).collect());
+                prop_assert_eq!(decoded.as_ref(), Some(&text));
+            }
         }
 
         #[test]

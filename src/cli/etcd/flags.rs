@@ -1,5 +1,7 @@
 //! etcd's flags: their names, defaults and effect here.
 
+use super::own;
+
 /// Kind of a flag's value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ValueKind {
@@ -15,10 +17,12 @@ pub(super) enum ValueKind {
     Urls,
     /// Feature gates: `Name=bool,…`.
     Gates,
-    /// One of these words.
+    /// Some of these words, separated by commas.
     Choice(&'static [&'static str]),
     /// Duration with a unit.
     Duration,
+    /// Duration in one of metastore's own options.
+    OwnDuration,
 }
 
 /// Effect of a flag in metastore.
@@ -26,6 +30,8 @@ pub(super) enum ValueKind {
 pub(super) enum Effect {
     /// The flag works as in etcd.
     Used,
+    /// The flag is one of metastore's own options, which etcd lacks.
+    Own,
     /// The flag has no effect. A value other than the default causes a warning.
     Ignored,
     /// A value other than the default ends the start, with this remedy.
@@ -65,6 +71,10 @@ const fn number(name: &'static str, default: &'static str) -> Flag {
     flag(name, ValueKind::Number, default)
 }
 
+const fn signed(name: &'static str, default: &'static str) -> Flag {
+    flag(name, ValueKind::Signed, default)
+}
+
 const fn duration(name: &'static str, default: &'static str) -> Flag {
     flag(name, ValueKind::Duration, default)
 }
@@ -101,10 +111,10 @@ pub(super) const FLAGS: &[Flag] = &[
     ignored(flag("initial-election-tick-advance", ValueKind::Switch, "true")),
     ignored(flag("pre-vote", ValueKind::Switch, "true")),
     flag("strict-reconfig-check", ValueKind::Switch, "true"),
-    number("max-learners", "1"),
+    signed("max-learners", "1"),
     ignored(duration("raft-read-timeout", "5s")),
     ignored(duration("raft-write-timeout", "5s")),
-    flag("quota-backend-bytes", ValueKind::Signed, "0"),
+    signed("quota-backend-bytes", "0"),
     number("max-request-bytes", "1572864"),
     number("max-txn-ops", "128"),
     number("max-concurrent-streams", "4294967295"),
@@ -114,7 +124,7 @@ pub(super) const FLAGS: &[Flag] = &[
     ignored(switch("socket-reuse-address")),
     ignored(switch("socket-reuse-port")),
     ignored(duration("backend-batch-interval", "0")),
-    ignored(number("backend-batch-limit", "0")),
+    ignored(signed("backend-batch-limit", "0")),
     ignored(text("backend-bbolt-freelist-type", "map")),
     ignored(number("bootstrap-defrag-threshold-megabytes", "0")),
     ignored(switch("unsafe-no-fsync")),
@@ -124,12 +134,10 @@ pub(super) const FLAGS: &[Flag] = &[
     text("initial-cluster-token", "etcd-cluster"),
     urls("advertise-client-urls", "http://localhost:2379"),
     switch("force-new-cluster"),
-    refused(text("discovery-proxy", ""), NO_DISCOVERY),
-    refused(text("discovery", ""), NO_DISCOVERY),
     refused(text("discovery-token", ""), NO_DISCOVERY),
     refused(list("discovery-endpoints", ""), NO_DISCOVERY),
     refused(text("discovery-srv", ""), NO_DISCOVERY),
-    refused(text("discovery-srv-name", ""), NO_DISCOVERY),
+    ignored(text("discovery-srv-name", "")),
     refused(text("discovery-fallback", "exit"), NO_V2),
     ignored(duration("discovery-dial-timeout", "2s")),
     ignored(duration("discovery-request-timeout", "5s")),
@@ -144,7 +152,7 @@ pub(super) const FLAGS: &[Flag] = &[
     ignored(text("discovery-password", "")),
     text("auto-compaction-mode", "periodic"),
     text("auto-compaction-retention", "0"),
-    ignored(number("compaction-batch-limit", "0")),
+    ignored(signed("compaction-batch-limit", "0")),
     ignored(duration("compaction-sleep-interval", "0")),
     duration("corrupt-check-time", "0"),
     ignored(duration("compact-hash-check-time", "1m")),
@@ -189,13 +197,13 @@ pub(super) const FLAGS: &[Flag] = &[
     text("log-level", "info"),
     text("log-format", "json"),
     list("log-outputs", "default"),
-    refused(switch("enable-log-rotation"), "rotate the file with logrotate and its copytruncate"),
+    ignored(switch("enable-log-rotation")),
     ignored(text("log-rotation-config-json", "")),
     ignored(switch("enable-distributed-tracing")),
     ignored(text("distributed-tracing-address", "localhost:4317")),
     ignored(text("distributed-tracing-service-name", "etcd")),
     ignored(text("distributed-tracing-instance-id", "")),
-    ignored(number("distributed-tracing-sampling-rate", "0")),
+    ignored(signed("distributed-tracing-sampling-rate", "0")),
     text("config-file", ""),
     ignored(flag("v2-deprecation", ValueKind::Choice(V2_STAGES), "write-only")),
     switch("version"),
@@ -212,6 +220,8 @@ pub(super) const CLIENT_ALLOWED_CN: Flag = list("client-cert-allowed-cn", "");
 /// Flags that etcd no longer has. Only the command line refuses them: old environment files still
 /// set them, and etcd starts with those.
 pub(super) const GONE: &[Flag] = &[
+    refused(text("discovery-proxy", ""), NO_DISCOVERY),
+    refused(text("discovery", ""), NO_DISCOVERY),
     refused(switch("enable-v2"), NO_V2),
     refused(text("experimental-enable-v2v3", ""), NO_V2),
     refused(text("proxy", "off"), NO_V2),
@@ -272,7 +282,7 @@ const PROMOTED: &[&str] = &[
 ];
 
 /// Flags of early releases, which etcd still accepts in silence.
-const RELICS: [&str; 13] = [
+const RELICS: [&str; 15] = [
     "cluster-active-size",
     "cluster-remove-delay",
     "cluster-sync-interval",
@@ -286,6 +296,8 @@ const RELICS: [&str; 13] = [
     "snapshot",
     "v",
     "vv",
+    "test.coverprofile",
+    "test.outputdir",
 ];
 
 /// Flag that a name on the command line stands for.
@@ -312,9 +324,14 @@ impl Meaning {
     }
 }
 
+/// Returns etcd's present flags, and metastore's own options.
+pub(super) fn all() -> impl Iterator<Item = &'static Flag> {
+    FLAGS.iter().chain(own::OPTIONS.iter())
+}
+
 /// Returns the present flag of this name.
 pub(super) fn find(name: &str) -> Option<&'static Flag> {
-    FLAGS.iter().find(|flag| flag.name == name)
+    all().find(|flag| flag.name == name)
 }
 
 /// Returns the meaning of a flag's name, without its dashes. Returns `None` if etcd has no such

@@ -11,6 +11,7 @@ use super::{
         DEPRECATED, Effect, FEATURE_GATES, FLAGS, Flag, GONE, Meaning, NO_DISCOVERY, ValueKind,
         find, meaning,
     },
+    own,
     values::{normalize, parse_duration, parse_gates},
 };
 use crate::error::Fatal;
@@ -63,7 +64,14 @@ impl Given {
         let paths = [given.value("config-file"), variable("ETCD_CONFIG_FILE")];
         let path = paths.into_iter().find(|path| !path.is_empty()).map(str::to_owned);
         match path {
-            Some(path) => given = Self::read_file(path)?,
+            Some(path) => {
+                given = Self::read_file(path)?;
+                let lost = own::OPTIONS.iter().filter(|flag| typed.contains(flag.name));
+                let warning = |flag: &Flag| {
+                    format!("--{} is ignored; set it in the configuration file", flag.name)
+                };
+                given.warnings.extend(lost.map(warning));
+            }
             None => given.read_environment(&environment, &typed)?,
         }
         given.debugs_http2 = variable("GODEBUG").split(',').any(|it| it == "http2debug=2");
@@ -92,10 +100,39 @@ impl Given {
         parse_duration(self.value(name)).unwrap_or_default()
     }
 
+    /// Returns the value of a flag that is a number. A negative one is 0.
+    pub(super) fn number(&self, name: &str) -> u64 {
+        self.value(name).parse().unwrap_or(0)
+    }
+
+    /// Removes flags. Warns of those that were changed.
+    pub(super) fn ignore(&mut self, names: &[&str], reason: &str) {
+        for flag in names.iter().filter_map(|name| find(name)) {
+            if self.is_changed(flag) {
+                self.warnings.push(format!("--{} has no effect {reason}", flag.name));
+            }
+            self.values.remove(flag.name);
+        }
+    }
+
+    /// Parses and stores the value of a flag.
+    pub(super) fn parse(&mut self, flag: &Flag, value: &str) -> Result<(), String> {
+        let value = normalize(flag.kind, value)?;
+        if flag.effect == Effect::Own && !value.is_empty() {
+            own::parse([(flag.name, value.as_str())]).map_err(|fatal| fatal.what)?;
+        }
+        self.set(flag, value);
+        Ok(())
+    }
+
     /// Stores a normalized value.
-    pub(super) fn set(&mut self, flag: &Flag, value: String) {
+    fn set(&mut self, flag: &Flag, value: String) {
         match flag.kind {
             ValueKind::Gates => self.add_gates(&value),
+            // An empty list stands for the default, and satisfies etcd's demand for this flag.
+            ValueKind::Urls if value.is_empty() && flag.name == "advertise-client-urls" => {
+                self.values.insert(flag.name, flag.default.to_owned());
+            }
             // An empty list must not leave a member without a listener.
             ValueKind::Urls if value.is_empty() => drop(self.values.remove(flag.name)),
             _ => drop(self.values.insert(flag.name, value)),
@@ -111,18 +148,17 @@ impl Given {
         gates.push_str(more);
     }
 
-    /// Parses and stores the value of a flag that was written as `name`.
+    /// Stores the value of a flag that was written as `name`.
     fn take(&mut self, name: &str, meaning: Meaning, value: &str) -> Result<(), String> {
-        let value = normalize(meaning.kind(), value);
         match meaning {
-            Meaning::Flag(flag) | Meaning::Gone(flag) => self.set(flag, value?),
+            Meaning::Flag(flag) | Meaning::Gone(flag) => self.parse(flag, value)?,
             Meaning::Renamed(flag) => {
                 self.warnings.push(format!("--{name} is now called --{}", flag.name));
-                self.set(flag, value?);
+                self.parse(flag, value)?;
             }
             Meaning::Gate(gate) => {
                 self.warnings.push(format!("--{name} is now {gate} in --feature-gates"));
-                self.add_gates(&format!("{gate}={}", value?));
+                self.add_gates(&format!("{gate}={}", normalize(ValueKind::Switch, value)?));
             }
             Meaning::Nothing => {}
         }
@@ -154,7 +190,9 @@ impl Given {
                 None => (named, None),
             };
             let Some(meaning) = meaning(name) else {
-                return Err(syntax(format!("flag provided but not defined: -{name}")));
+                let remedy = own::replacement(name).map(|flag| format!("; use --{flag}"));
+                let remedy = remedy.unwrap_or_default();
+                return Err(syntax(format!("flag provided but not defined: -{name}{remedy}")));
             };
             let implied = (meaning.kind() == ValueKind::Switch).then_some("true");
             let Some(value) = value.or(implied).or_else(|| rest.next()) else {
@@ -180,22 +218,32 @@ impl Given {
                 continue;
             }
             let name = rest.to_ascii_lowercase().replace('_', "-");
-            let is_help = name == "help" || name == "h";
-            let known = meaning(&name).filter(|it| !is_help && !matches!(it, Meaning::Gone(_)));
-            let Some(meaning) = known else {
+            let is_setting = !matches!(name.as_str(), "help" | "h")
+                && !rest.contains(|c: char| c.is_ascii_lowercase() || c == '-')
+                // Kubernetes sets ETCD_METRICS_PORT for a service named etcd-metrics.
+                && !(name.ends_with("-port") && value.contains("://"));
+            let is_typed = typed.contains(present_name(&name));
+            match meaning(&name).filter(|_| is_setting) {
+                Some(Meaning::Flag(_)) if is_typed => {
+                    return Err(settings(format!(
+                        "conflicting environment variable is shadowed by corresponding \
+                         command-line flag (either unset environment variable or disable flag): \
+                         {variable}"
+                    )));
+                }
+                Some(Meaning::Flag(flag)) => self.parse(flag, value).map_err(|why| {
+                    settings(format!("invalid value {value:?} for {variable}: {why}"))
+                })?,
+                // etcd ignores former names, so they yield to the present ones and end no start.
+                Some(former @ Meaning::Renamed(flag)) if self.get(flag.name).is_none() => {
+                    if let Err(why) = self.take(&name, former, value) {
+                        self.warnings.push(format!("{variable} is ignored: {why}"));
+                    }
+                }
+                Some(Meaning::Nothing) => {}
                 // Without the value, which may be a password.
-                self.warnings.push(format!("unrecognized environment variable {variable}"));
-                continue;
-            };
-            if typed.contains(present_name(&name)) {
-                return Err(settings(format!(
-                    "conflicting environment variable is shadowed by corresponding command-line \
-                     flag (either unset environment variable or disable flag): {variable}"
-                )));
+                _ => self.warnings.push(format!("unrecognized environment variable {variable}")),
             }
-            self.take(&name, meaning, value).map_err(|why| {
-                settings(format!("invalid value {value:?} for {variable}: {why}"))
-            })?;
         }
         Ok(())
     }
@@ -247,7 +295,7 @@ impl Given {
         for flag in FLAGS.iter().chain(GONE) {
             match flag.effect {
                 _ if !self.is_changed(flag) => {}
-                Effect::Used | Effect::Refused(NO_DISCOVERY) => {}
+                Effect::Used | Effect::Own | Effect::Refused(NO_DISCOVERY) => {}
                 Effect::Ignored => self.warnings.push(no_effect(flag.name)),
                 Effect::Refused(remedy) => {
                     let value = self.value(flag.name).escape_debug();
@@ -261,7 +309,8 @@ impl Given {
 
     /// Refuses the flags for discovery. Only a first start needs this: later ones ignore them.
     pub(super) fn refuse_discovery(&self) -> Result<(), Fatal> {
-        let mut flags = FLAGS.iter().filter(|flag| flag.effect == Effect::Refused(NO_DISCOVERY));
+        let mut flags =
+            FLAGS.iter().chain(GONE).filter(|flag| flag.effect == Effect::Refused(NO_DISCOVERY));
         match flags.find(|flag| self.is_changed(flag)) {
             Some(flag) => {
                 Err(Fatal::new(format!("--{} is not supported", flag.name), NO_DISCOVERY))
@@ -284,6 +333,7 @@ fn no_effect(name: &str) -> String {
     let detail = match name {
         "unsafe-no-fsync" => ", which syncs every write all the same",
         "pre-vote" => ", which always holds a pre-vote",
+        "enable-log-rotation" => "; rotate the file with logrotate and its copytruncate",
         "wal-dir" => ", which keeps its log in --data-dir",
         "bootstrap-defrag-threshold-megabytes" => {
             ", which frees space while it runs. Skipping defragmentation"

@@ -1,15 +1,19 @@
 //! Reads etcd's flags for listeners and for the connections of clients.
 
-use std::net::IpAddr;
+use std::{net::IpAddr, time::Duration};
 
-use super::given::Given;
+use super::{given::Given, options::nearest};
 use crate::{
-    config::{ClientRules, ListenAddress, Listener, Purpose, Security, parse_names},
+    cli::TlsArgs,
+    config::{Addresses, ClientRules, ListenAddress, Listener, Purpose, Security, parse_names},
     error::Fatal,
 };
 
+/// Minimum interval between pings to a client, as in gRPC for Go.
+const MIN_PING_INTERVAL: Duration = Duration::from_secs(1);
+
 /// Returns all listeners. Adds warnings to the flags.
-pub(super) fn read(given: &mut Given) -> Result<Vec<Listener>, Fatal> {
+pub(super) fn read(given: &mut Given, tls: &TlsArgs) -> Result<Vec<Listener>, Fatal> {
     let is_split = !parse_names(given.value("listen-client-http-urls")).is_empty();
     let mut all: Vec<Listener> = Vec::new();
     for (flag, purpose) in [
@@ -19,13 +23,21 @@ pub(super) fn read(given: &mut Given) -> Result<Vec<Listener>, Fatal> {
         ("listen-peer-urls", Purpose::Peers),
     ] {
         let wrong = |what: String| Fatal::new(what, format!("correct --{flag}"));
+        let allows_plain = if purpose == Purpose::Peers {
+            tls.peer_allow_plain_http
+        } else {
+            tls.allow_plain_http
+        };
         for url in parse_names(given.value(flag)) {
-            let new = Listener::parse(&url, purpose).map_err(wrong)?;
+            let mut new = Listener::parse(&url, purpose).map_err(wrong)?;
             if new.host().is_some_and(|host| host != "localhost" && host.parse::<IpAddr>().is_err())
             {
                 return Err(wrong(format!("expected IP in URL for binding ({url})")));
             }
             check_certificate(given, &new, &url)?;
+            if allows_plain && new.security == Security::Tls {
+                new.security = Security::Both;
+            }
             let has_any_port = matches!(new.address, ListenAddress::Tcp(_, 0));
             match all.iter_mut().find(|old| old.address == new.address && !has_any_port) {
                 None => all.push(new),
@@ -64,13 +76,26 @@ fn check_certificate(given: &mut Given, listener: &Listener, url: &str) -> Resul
     Ok(())
 }
 
-/// Returns whether a listener needs the certificate for clients.
-pub(super) fn has_client_tls(listeners: &[Listener]) -> bool {
-    listeners.iter().any(|it| it.purpose != Purpose::Peers && it.security != Security::Plain)
+/// Adds the listener of `--metrics-port`, unless a URL has that port: scripts set
+/// `ETCD_METRICS_PORT` to build such a URL.
+pub(super) fn add_metrics_port(given: &mut Given, addresses: &mut Addresses) {
+    let Some((host, port)) = addresses.metrics.clone() else { return };
+    let has_port = |it: &Listener| matches!(it.address, ListenAddress::Tcp(_, own) if own == port);
+    if addresses.listeners.iter().any(has_port) {
+        addresses.metrics = None;
+        given.ignore(&["metrics-port"], "beside a URL with the same port");
+        return;
+    }
+    let address = ListenAddress::Tcp(host, port);
+    let listener = Listener { purpose: Purpose::Monitoring, security: Security::Plain, address };
+    addresses.listeners.push(listener);
 }
 
 /// Returns the rules for clients.
-pub(super) fn rules(given: &Given) -> ClientRules {
+pub(super) fn rules(given: &mut Given) -> ClientRules {
+    let ping = Some(given.duration("grpc-keepalive-interval")).filter(|time| !time.is_zero());
+    let range = MIN_PING_INTERVAL..=Duration::MAX;
+    let ping = ping.map(|ping| nearest(given, "grpc-keepalive-interval", ping, range));
     let hosts = parse_names(given.value("host-whitelist"));
     let is_open = hosts.is_empty() || hosts.iter().any(|host| host == "*");
     let unless_zero = |flag: &str| Some(given.duration(flag)).filter(|time| !time.is_zero());
@@ -80,8 +105,7 @@ pub(super) fn rules(given: &Given) -> ClientRules {
         hides_gateway: !given.is_on("enable-grpc-gateway"),
         max_streams: streams.filter(|most| (1..u32::MAX).contains(most)),
         min_ping: unless_zero("grpc-keepalive-min-time"),
-        keep_alive: unless_zero("grpc-keepalive-interval")
-            .zip(unless_zero("grpc-keepalive-timeout")),
+        keep_alive: ping.zip(unless_zero("grpc-keepalive-timeout")),
         slow_call: unless_zero("warning-unary-request-duration"),
         prints_headers: given.debugs_http2,
     }

@@ -3,7 +3,7 @@
 use slog::{KV, Level, Logger, Record, Serializer, crit, info, o};
 
 use super::{
-    flags::{FLAGS, ValueKind},
+    flags::{self, ValueKind},
     given::Given,
 };
 use crate::{
@@ -16,8 +16,15 @@ use crate::{
 };
 
 /// Flags that the first line leaves out: secrets, commands, and `logger`, a field of etcd's lines.
-const UNLISTED: [&str; 6] =
-    ["discovery-password", "discovery-user", "version", "help", "h", "logger"];
+const UNLISTED: [&str; 7] = [
+    "discovery-password",
+    "discovery-user",
+    "reset-root-password-file",
+    "version",
+    "help",
+    "h",
+    "logger",
+];
 
 /// Log of the process.
 pub(super) struct Log {
@@ -30,6 +37,9 @@ impl Log {
     pub(super) fn start(given: &Given) -> Result<Self, Fatal> {
         let (format, level) = (format(given)?, level(given)?);
         let names = parse_names(given.value("log-outputs"));
+        // etcd's library for logs also takes a file as a URL.
+        let path = |name: &String| name.strip_prefix("file://").unwrap_or(name).to_owned();
+        let names: Vec<_> = names.iter().map(path).collect();
         // Programs that collect logs often run as another user.
         let outputs = with_inherited_umask(|| Outputs::open(&names))?;
         let (logger, guard) = logging::start_to(outputs, format, level);
@@ -56,7 +66,7 @@ impl Log {
 
 impl KV for Given {
     fn serialize(&self, _: &Record<'_>, fields: &mut dyn Serializer) -> slog::Result {
-        for flag in FLAGS.iter().filter(|flag| !UNLISTED.contains(&flag.name)) {
+        for flag in flags::all().filter(|flag| !UNLISTED.contains(&flag.name)) {
             let value = self.value(flag.name);
             match (flag.kind, value.parse()) {
                 _ if value.is_empty() => {}

@@ -43,23 +43,36 @@ pub(super) fn identify(given: &mut Given, config: &mut Config) -> Result<(), Fat
     }
     // Only now, because installers take `member` as the sign that a member has found its cluster.
     dir.keep_etcd_out()?;
+    config.advertise_client_url = own.client_urls.first().cloned().unwrap_or_default();
     config.etcd_member = Some(own);
     Ok(())
 }
 
-fn settings(given: &Given, dir: &Path) -> Result<EtcdMember, Fatal> {
-    let flag = "advertise-client-urls";
-    let max_learners = given.value("max-learners").parse();
+fn settings(given: &mut Given, dir: &Path) -> Result<EtcdMember, Fatal> {
     Ok(EtcdMember {
         name: given.value("name").to_owned(),
-        client_urls: checked(flag, &advertised(given, flag, "listen-client-urls"))?,
+        client_urls: client_urls(given)?,
         dir: dir.to_owned(),
         founders: None,
         force_new_cluster: given.is_on("force-new-cluster"),
         strict_reconfig_check: given.is_on("strict-reconfig-check"),
-        max_learners: max_learners
-            .map_err(|_| Fatal::new("--max-learners is not a count", "write 0 or more"))?,
+        max_learners: given.number("max-learners").try_into().unwrap_or(usize::MAX),
     })
+}
+
+/// Returns the advertised client URLs. etcd takes any text for a host, such as a variable that
+/// nothing has expanded. Such URLs are left out, and if none remains, the listeners' stand in.
+fn client_urls(given: &mut Given) -> Result<Vec<String>, Fatal> {
+    let flag = "advertise-client-urls";
+    let mut urls = advertised(given, flag, "listen-client-urls");
+    urls.retain(|url| {
+        let checked = checked(flag, std::slice::from_ref(url));
+        checked.map_err(|fatal| given.warnings.push(format!("{}; left out", fatal.what))).is_ok()
+    });
+    if urls.is_empty() {
+        urls = split(given.value("listen-client-urls"));
+    }
+    checked(flag, &urls)
 }
 
 /// Reads the flags that only a first start needs. Returns the founders of a new cluster.

@@ -7,12 +7,14 @@ mod listeners;
 mod logs;
 mod members;
 mod options;
+mod own;
+mod tls;
 mod values;
 
 use std::{
     ffi::OsStr,
     io::{self, Write as _},
-    path::Path,
+    path::{Path, PathBuf},
     process,
 };
 
@@ -26,7 +28,7 @@ use crate::{
     version::{BUILD, REVISION},
 };
 
-use flags::{Effect, FLAGS};
+use flags::Effect;
 use given::{Given, SYNTAX};
 use logs::Log;
 
@@ -86,7 +88,7 @@ impl EtcdArgs {
         for warning in &given.warnings {
             slog::warn!(log.logger, "{}", warning);
         }
-        match config.map(|config| start_logged(config, log.logger.clone())) {
+        match config.map(|(config, password)| start_logged(config, password, log.logger.clone())) {
             Ok(Ok(())) => Ok(()),
             Ok(Err(fatal)) => log.fail(FAILED, &fatal.to_string()),
             Err(fatal) => log.fail(WRONG_FLAGS, &fatal.to_string()),
@@ -94,10 +96,13 @@ impl EtcdArgs {
     }
 }
 
-fn config(given: &mut Given) -> Result<Config, Fatal> {
-    let mut config = options::config(given)?;
+/// Returns the configuration, and the file with a new password for root.
+fn config(given: &mut Given) -> Result<(Config, Option<PathBuf>), Fatal> {
+    let args = options::parse_unchanged(given)?;
+    let password_file = args.users.reset_root_password_file.clone();
+    let mut config = options::config(given, args)?;
     members::identify(given, &mut config)?;
-    Ok(config)
+    Ok((config, password_file))
 }
 
 /// Returns the version in the form that scripts take apart: the third word of the first line.
@@ -120,9 +125,10 @@ fn help() -> String {
         "Usage: etcd [flags]\n\nmetastore with the flags of etcd. Each flag can also be \
                     set by a variable: ETCD_DATA_DIR for --data-dir.\n\n"
             .to_owned();
-    for flag in FLAGS.iter().filter(|flag| flag.name != "h") {
+    for flag in flags::all().filter(|flag| flag.name != "h") {
         let effect = match flag.effect {
             Effect::Used => "",
+            Effect::Own => "  (see metastore --help)",
             Effect::Ignored => "  (no effect)",
             Effect::Refused(_) => "  (not supported)",
         };

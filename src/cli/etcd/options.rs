@@ -1,13 +1,21 @@
 //! Translates etcd's flags into metastore's configuration.
+//!
+//! What starts etcd must start metastore. So a value outside of metastore's range becomes the
+//! nearest one inside, with a warning, unless that would admit somebody whom the value keeps out.
 
-use std::{ffi::OsString, path::PathBuf};
+use std::{fmt::Debug, ops::RangeInclusive, path::PathBuf, time::Duration};
 
-use super::{flags::CLIENT_ALLOWED_CN, given::Given, listeners, logs};
+use super::{
+    flags::CLIENT_ALLOWED_CN, given::Given, listeners, logs, own, tls, values::parse_duration,
+};
 use crate::{
-    cli::{Refusal, Settings},
+    cli::{
+        Args, AuthArgs, MAX_RETENTION, MIN_RETENTION,
+        users::{COSTS, MAX_TOKEN_TTL},
+    },
     config::{
-        Config, MAX_CHECK_INTERVAL, MAX_DURATION, MAX_REQUEST_BYTES_CEILING, MIN_CHECK_INTERVAL,
-        MIN_PROGRESS_INTERVAL, parse_names,
+        Config, MAX_CHECK_INTERVAL, MAX_DURATION, MAX_ELECTION_TICKS, MAX_REQUEST_BYTES_CEILING,
+        MIN_CHECK_INTERVAL, MIN_PROGRESS_INTERVAL, Web, parse_names,
     },
     error::Fatal,
 };
@@ -18,51 +26,11 @@ const DEFAULT_QUOTA: u64 = 2 << 30;
 /// Longest election timeout of etcd, in milliseconds.
 const MAX_ELECTION_MS: u64 = 50_000;
 
-/// Flags with the same name and meaning here, for both ports.
-const SAME: [&str; 15] = [
-    "peer-cert-file",
-    "peer-key-file",
-    "peer-client-cert-file",
-    "peer-client-key-file",
-    "peer-trusted-ca-file",
-    "peer-crl-file",
-    "peer-cert-allowed-cn",
-    "peer-cert-allowed-hostname",
-    "self-signed-cert-validity",
-    "cipher-suites",
-    "tls-min-version",
-    "tls-max-version",
-    "max-txn-ops",
-    "auto-compaction-mode",
-    "auto-compaction-retention",
-];
-const SAME_SWITCHES: [&str; 3] =
-    ["peer-client-cert-auth", "peer-skip-client-san-verification", "peer-auto-tls"];
+/// Flags whose values are the same words in metastore's options.
+const WORDS: [&str; 3] = ["tls-min-version", "tls-max-version", "auto-compaction-mode"];
 
-/// The same for the client port. They count only if a client URL is https.
-const CLIENT_TLS: [&str; 5] =
-    ["cert-file", "key-file", "trusted-ca-file", "client-crl-file", "client-cert-allowed-hostname"];
-const CLIENT_TLS_SWITCHES: [&str; 2] = ["client-cert-auth", "auto-tls"];
-
-/// Command line of metastore that is being built.
-struct Line(Vec<OsString>);
-
-impl Line {
-    fn add(&mut self, option: &str, value: impl Into<OsString>) {
-        let mut word = OsString::from(format!("--{option}="));
-        word.push(value.into());
-        self.0.push(word);
-    }
-
-    /// Adds options that have the same name as their flag, if the flag was given.
-    fn add_same(&mut self, given: &Given, flags: &[&str]) {
-        for flag in flags {
-            if let Some(value) = given.get(flag).filter(|value| !value.is_empty()) {
-                self.add(flag, value);
-            }
-        }
-    }
-}
+/// Options of a JSON Web Token in `--auth-token`.
+const JWT_OPTIONS: [&str; 4] = ["sign-method", "priv-key", "pub-key", "ttl"];
 
 /// Returns the data directory, which has no member's id below it in etcd's flags.
 pub(super) fn data_dir(given: &Given) -> PathBuf {
@@ -72,46 +40,58 @@ pub(super) fn data_dir(given: &Given) -> PathBuf {
     }
 }
 
-/// Returns the configuration for these flags. Adds warnings to them.
-pub(super) fn config(given: &mut Given) -> Result<Config, Fatal> {
-    let mut line = Line(vec!["metastore".into()]);
-    line.add("data-dir", data_dir(given));
-    let listeners = listeners::read(given)?;
-    let has_client_tls = listeners::has_client_tls(&listeners);
-    if has_client_tls {
-        line.add_same(given, &CLIENT_TLS);
-        line.add_same(given, &CLIENT_TLS_SWITCHES);
-    }
+/// Returns metastore's options with the values that need no translation.
+pub(super) fn parse_unchanged(given: &Given) -> Result<Args, Fatal> {
+    let names = own::OPTIONS.iter().map(|flag| flag.name).chain(WORDS);
+    own::parse(names.filter_map(|name| Some((name, given.get(name).filter(|it| !it.is_empty())?))))
+}
+
+/// Returns the configuration for these flags. `args` are from [`parse_unchanged`]. Adds warnings to
+/// the flags.
+pub(super) fn config(given: &mut Given, mut args: Args) -> Result<Config, Fatal> {
+    let listeners = listeners::read(given, &args.tls)?;
+    let has_client_tls = tls::has_client_tls(&listeners);
     check_advertised(given)?;
-    // In etcd, an empty list allows all origins too.
-    line.add("cors", given.get("cors").filter(|list| !list.is_empty()).unwrap_or("*"));
-    add_timing(given, &mut line)?;
-    add_limits(given, &mut line);
-    line.add_same(given, &SAME);
-    line.add_same(given, &SAME_SWITCHES);
-    add_users(given, &mut line);
-    // Variables of metastore do not count here.
-    let mut settings = Settings::read(line.0, []).map_err(|refusal| match refusal {
-        Refusal::Value(fatal) => fatal,
-        Refusal::Syntax(error) => {
-            let text = error.to_string();
-            let first = text.lines().next().unwrap_or_default().trim_start_matches("error: ");
-            Fatal::new(first, "correct the flag of that name")
-        }
-    })?;
-    settings.cli.node.addresses.listeners = listeners;
-    let mut config = settings.cli.node.into_config_for_any_member()?;
+    tls::translate(given, &listeners, &mut args.tls);
+    translate_timing(given, &mut args)?;
+    translate_limits(given, &mut args);
+    translate_retention(given, &mut args);
+    translate_users(given, &mut args.users);
+    args.web.cors = origins(given);
+    if args.addresses.metrics_port.is_none() {
+        given.ignore(&["metrics-host"], "without --metrics-port");
+        args.addresses.metrics_host = None;
+    }
+    args.addresses.listeners = listeners;
+    let mut config = args.into_config_for_any_member()?;
+    // etcd takes any path, also one that only a shell understands. That causes a warning later.
+    config.data_dir = data_dir(given);
     if has_client_tls {
         config.tls.client.allowed_common_names = parse_names(given.value(CLIENT_ALLOWED_CN.name));
         config.tls.check()?;
     }
+    listeners::add_metrics_port(given, &mut config.addresses);
     config.addresses.rules = listeners::rules(given);
-    (config.log_format, config.log_level) = (logs::format(given)?, logs::level(given)?);
-    if let Some(url) = parse_names(given.value("advertise-client-urls")).into_iter().next() {
-        config.advertise_client_url = crate::config::normalize_url(&url).unwrap_or(url);
-    }
+    config.log_format = logs::format(given)?;
+    config.log_level = logs::level(given)?;
     config.web.is_etcd = true;
     Ok(config)
+}
+
+/// Returns the value in `range` that is nearest to that of a flag. Warns if it is another one.
+pub(super) fn nearest<T: Ord + Copy + Debug>(
+    given: &mut Given,
+    flag: &str,
+    value: T,
+    range: RangeInclusive<T>,
+) -> T {
+    let nearest = value.clamp(*range.start(), *range.end());
+    if nearest < value {
+        given.warnings.push(format!("--{flag} is lowered to its maximum, {nearest:?}"));
+    } else if nearest > value {
+        given.warnings.push(format!("--{flag} is raised to its minimum, {nearest:?}"));
+    }
+    nearest
 }
 
 /// Refuses listeners for clients without an advertised URL. etcd allows that in a file.
@@ -127,9 +107,9 @@ fn check_advertised(given: &Given) -> Result<(), Fatal> {
     Ok(())
 }
 
-fn add_timing(given: &Given, line: &mut Line) -> Result<(), Fatal> {
-    let number = |flag| given.value(flag).parse::<u64>().unwrap_or(0);
-    let (heartbeat, election) = (number("heartbeat-interval"), number("election-timeout"));
+fn translate_timing(given: &mut Given, args: &mut Args) -> Result<(), Fatal> {
+    let heartbeat = given.number("heartbeat-interval");
+    let election = given.number("election-timeout");
     if heartbeat.saturating_mul(5) > election {
         let what = format!(
             "--election-timeout[{election}ms] should be at least as 5 times as \
@@ -144,55 +124,181 @@ fn add_timing(given: &Given, line: &mut Line) -> Result<(), Fatal> {
         );
         return Err(Fatal::new(what, "lower --election-timeout"));
     }
-    line.add("heartbeat-interval", format!("{heartbeat}ms"));
-    line.add("election-timeout", format!("{election}ms"));
-    let progress = "watch-progress-notify-interval";
-    for (flag, option, least, most) in [
-        ("corrupt-check-time", "corruption-check-interval", MIN_CHECK_INTERVAL, MAX_CHECK_INTERVAL),
-        (progress, progress, MIN_PROGRESS_INTERVAL, MAX_DURATION),
+    // 0 stays, because etcd refuses it too.
+    let least = if heartbeat == 0 { 0 } else { election.div_ceil(MAX_ELECTION_TICKS.into()) };
+    let heartbeat = nearest(given, "heartbeat-interval", heartbeat, least..=u64::MAX);
+    args.heartbeat_interval = Duration::from_millis(heartbeat);
+    args.election_timeout = Duration::from_millis(election);
+
+    // For both intervals, 0 leaves metastore's default.
+    if given.get("corruption-check-interval").is_some_and(|own| !own.is_empty()) {
+        given.ignore(&["corrupt-check-time"], "beside --corruption-check-interval");
+    }
+    let check = &mut args.corruption_check_interval;
+    let progress = &mut args.watch_progress_notify_interval;
+    for (flag, option, range) in [
+        ("corrupt-check-time", check, MIN_CHECK_INTERVAL..=MAX_CHECK_INTERVAL),
+        ("watch-progress-notify-interval", progress, MIN_PROGRESS_INTERVAL..=MAX_DURATION),
     ] {
         let interval = given.duration(flag);
         if !interval.is_zero() {
-            line.add(option, format!("{}ms", interval.clamp(least, most).as_millis()));
+            *option = nearest(given, flag, interval, range);
         }
     }
     Ok(())
 }
 
-fn add_limits(given: &mut Given, line: &mut Line) {
-    let quota = match given.value("quota-backend-bytes").parse::<i64>().unwrap_or(0) {
-        0 => DEFAULT_QUOTA,
-        // No limit.
-        quota => u64::try_from(quota).unwrap_or(0),
+fn translate_limits(given: &mut Given, args: &mut Args) {
+    args.quota_backend_bytes = match given.value("quota-backend-bytes") {
+        "0" => DEFAULT_QUOTA,
+        // A negative one means no limit, as 0 does here.
+        _ => given.number("quota-backend-bytes"),
     };
-    line.add("quota-backend-bytes", quota.to_string());
-    let request = given.value("max-request-bytes").parse::<u64>().unwrap_or(0);
-    if request > MAX_REQUEST_BYTES_CEILING {
-        given.warnings.push(format!(
-            "--max-request-bytes is lowered to its maximum, {MAX_REQUEST_BYTES_CEILING}"
-        ));
-    }
-    line.add("max-request-bytes", request.min(MAX_REQUEST_BYTES_CEILING).to_string());
+    let bytes = given.number("max-request-bytes");
+    args.max_request_bytes =
+        nearest(given, "max-request-bytes", bytes, 1..=MAX_REQUEST_BYTES_CEILING);
+    let operations = given.number("max-txn-ops").try_into().unwrap_or(usize::MAX);
+    args.web.max_txn_ops = nearest(given, "max-txn-ops", operations, 1..=usize::MAX);
     // etcd takes 0 for the default.
-    if given.value("snapshot-count") != "0" {
-        line.add_same(given, &["snapshot-count"]);
+    if given.number("snapshot-count") != 0 {
+        args.snapshot_count = given.number("snapshot-count");
     }
 }
 
-fn add_users(given: &mut Given, line: &mut Line) {
-    match given.get("auth-token") {
-        Some("") => line.add("auth-token", "none"),
-        Some(kind) => line.add("auth-token", kind),
-        None => {}
+/// Sets the retention. A text that etcd refuses is left to metastore's own parser.
+fn translate_retention(given: &mut Given, args: &mut Args) {
+    let flag = "auto-compaction-retention";
+    let text = Some(given.value(flag)).filter(|text| !text.is_empty()).unwrap_or("0").to_owned();
+    let count = text.parse::<i64>().ok().and_then(|count| u64::try_from(count).ok());
+    let is_periodic = args.auto_compaction_mode != "revision";
+    let hours = count.map(|hours| Duration::from_secs(hours.saturating_mul(3600)));
+    args.auto_compaction_retention = match (count, hours.or_else(|| parse_duration(&text))) {
+        (_, None) => text,
+        (_, Some(Duration::ZERO)) => "0".to_owned(),
+        (_, Some(period)) if is_periodic => {
+            let period = nearest(given, flag, period, MIN_RETENTION..=MAX_RETENTION);
+            format!("{}ms", period.as_millis())
+        }
+        (Some(revisions), _) => revisions.to_string(),
+        (None, Some(period)) => {
+            let revisions = period.as_nanos();
+            given.warnings.push(format!(
+                "--{flag} {text} keeps {revisions} revisions, one for each nanosecond as in etcd; \
+                 write a number, or --auto-compaction-mode=periodic"
+            ));
+            revisions.to_string()
+        }
+    };
+}
+
+fn translate_users(given: &mut Given, users: &mut AuthArgs) {
+    users.auth_token = token_kind(given);
+    // etcd takes 0 for the default.
+    let ttl = Duration::from_secs(given.number("auth-token-ttl"));
+    if !ttl.is_zero() {
+        users.auth_token_ttl =
+            nearest(given, "auth-token-ttl", ttl, Duration::ZERO..=MAX_TOKEN_TTL);
     }
-    match given.value("auth-token-ttl") {
-        "0" => {}
-        seconds => line.add("auth-token-ttl", format!("{seconds}s")),
+    let cost = given.number("bcrypt-cost");
+    match u32::try_from(cost) {
+        Ok(cost) if COSTS.contains(&cost) => users.bcrypt_cost = cost,
+        _ => given.warnings.push(format!("--bcrypt-cost {cost} is not from 4 to 31; using 10")),
     }
-    let cost = given.value("bcrypt-cost").to_owned();
-    if cost.parse::<u32>().is_ok_and(|cost| (4..=31).contains(&cost)) {
-        line.add("bcrypt-cost", cost);
-    } else {
-        given.warnings.push(format!("--bcrypt-cost {cost} is not from 4 to 31; using 10"));
+}
+
+/// Returns `--auth-token` without the options that etcd ignores.
+fn token_kind(given: &mut Given) -> String {
+    let text = given.value("auth-token").to_owned();
+    let mut parts = text.split(',').map(str::trim);
+    let mut kept = parts.next().unwrap_or_default().to_owned();
+    let is_jwt = kept.eq_ignore_ascii_case("jwt");
+    for part in parts {
+        let option = part.split_once('=').map(|(name, value)| (name.trim(), value.trim()));
+        match option {
+            Some((name, _)) if !is_jwt || !JWT_OPTIONS.contains(&name) => {
+                given.warnings.push(format!("{name:?} in --auth-token has no effect"));
+            }
+            Some((_, "")) => {}
+            Some(("ttl", value)) if parse_duration(value).is_some() => {
+                let ttl = parse_duration(value).unwrap_or_default();
+                let range = Duration::from_secs(1)..=Duration::MAX;
+                let ttl = nearest(given, "auth-token's ttl", ttl, range);
+                kept += &format!(",ttl={}s", ttl.as_secs());
+            }
+            _ => kept += &format!(",{part}"),
+        }
+    }
+    kept
+}
+
+/// Returns the entries of `--cors` that a browser can send. The others allow nothing in etcd either.
+fn origins(given: &mut Given) -> String {
+    // In etcd, an empty list allows all origins too.
+    let list = given.get("cors").filter(|list| !list.is_empty()).unwrap_or(Web::ANY_ORIGIN);
+    let mut entries = parse_names(list);
+    entries.retain(|entry| {
+        let origins = Web::parse_origins(entry);
+        origins.map_err(|fatal| given.warnings.push(format!("{}; ignored", fatal.what))).is_ok()
+    });
+    entries.join(",")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::{AutoCompaction, Security, TokenKind};
+
+    /// Returns the configuration and all warnings.
+    fn translated(line: &str) -> (Config, String) {
+        let line: Vec<_> = line.split(' ').map(str::to_owned).collect();
+        let mut given = Given::read(&line, []).expect("flags");
+        let args = parse_unchanged(&given).expect("options");
+        (config(&mut given, args).expect("a configuration"), given.warnings.join("\n"))
+    }
+
+    #[test]
+    fn a_value_out_of_range_becomes_the_nearest_one_with_a_warning() {
+        let (config, warnings) = translated(
+            "--auth-token-ttl=999999999 --heartbeat-interval=1 --election-timeout=50000 \
+             --max-txn-ops=0 --auto-compaction-retention=1ms --corrupt-check-time=1ns \
+             --self-signed-cert-validity=500 --auth-token=simple,ttl=5m --snapshot-count=0x10",
+        );
+        assert_eq!(config.users.token_ttl, MAX_TOKEN_TTL);
+        assert_eq!(config.users.tokens, TokenKind::Simple);
+        assert_eq!(config.heartbeat_interval, Duration::from_millis(5));
+        assert_eq!(config.auto_compaction, AutoCompaction::Periodic(MIN_RETENTION));
+        assert_eq!(config.corruption_check_interval, MIN_CHECK_INTERVAL);
+        assert_eq!((config.web.max_txn_ops, config.tls.validity_years), (1, 100));
+        assert_eq!(config.snapshot_count, 16);
+        assert_eq!(warnings.lines().count(), 7, "{warnings}");
+    }
+
+    #[test]
+    fn a_list_without_a_usable_origin_allows_none() {
+        let (config, warnings) = translated("--cors=http://*.example.com:80");
+        assert!(config.web.origins.is_empty() && warnings.contains("is not an origin"));
+    }
+
+    #[test]
+    fn restrictions_of_peers_stay_wherever_there_is_a_certificate() {
+        let names = "--peer-cert-allowed-cn=a";
+        let (config, _) = translated(&format!("{names} --peer-cert-file=c --peer-key-file=k"));
+        assert_eq!(config.tls.peer.allowed_common_names, ["a"]);
+        assert!(translated(names).1.contains("--peer-cert-allowed-cn has no effect without"));
+    }
+
+    #[test]
+    fn own_options_reach_the_configuration() {
+        let (config, _) = translated(
+            "--request-timeout 7s --corruption-check-interval=0 --corrupt-check-time=1h \
+             --metrics-port=5 --auto-tls --allow-plain-http \
+             --listen-client-urls=https://127.0.0.1:1 --advertise-client-urls=https://127.0.0.1:1",
+        );
+        assert_eq!(config.request_timeout, Duration::from_secs(7));
+        assert_eq!(config.corruption_check_interval, Duration::ZERO);
+        let listeners = config.addresses.listeners.iter();
+        let listeners: Vec<_> = listeners.map(|it| (it.address.to_string(), it.security)).collect();
+        assert_eq!(listeners[0], ("127.0.0.1:1".to_owned(), Security::Both));
+        assert_eq!(listeners[2], ("127.0.0.1:5".to_owned(), Security::Plain));
     }
 }

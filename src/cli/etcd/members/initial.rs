@@ -7,6 +7,7 @@ use std::{
 
 use super::{PEER_URLS, checked, split};
 use crate::{
+    cli::etcd::values::plain_url,
     config::{derive_cluster_id, derive_member_id},
     error::Fatal,
     proto::{Member, Members, split_urls},
@@ -25,6 +26,7 @@ pub(super) struct Initial {
 impl Initial {
     /// Parses the list, and checks it against this member's name and peer URLs.
     pub fn parse(name: &str, own_urls: &[String], list: &str, token: &str) -> Result<Self, Fatal> {
+        let name = or_default(name);
         let advertised = checked(PEER_URLS, own_urls)?;
         let mut named = by_name(list)?;
         if named.is_empty() || list == DEFAULT_LIST {
@@ -54,6 +56,11 @@ impl Initial {
     }
 }
 
+/// Returns etcd's default for an empty name, which would mark a member that has never started.
+fn or_default(name: &str) -> &str {
+    if name.is_empty() { "default" } else { name }
+}
+
 /// Returns the URLs of each name in the list.
 fn by_name(list: &str) -> Result<BTreeMap<String, Vec<String>>, Fatal> {
     let mut named = BTreeMap::<_, Vec<_>>::new();
@@ -62,7 +69,7 @@ fn by_name(list: &str) -> Result<BTreeMap<String, Vec<String>>, Fatal> {
             let what = format!("`{}` in --initial-cluster has no name", entry.escape_debug());
             return Err(Fatal::new(what, "write NAME=http://host:port for each member"));
         };
-        named.entry(name.trim().to_owned()).or_default().push(url.trim().to_owned());
+        named.entry(or_default(name.trim()).to_owned()).or_default().push(plain_url(url));
     }
     Ok(named)
 }
