@@ -17,6 +17,7 @@ MINUTES ?= 1
 CUTS ?= 10
 ROUNDS ?= 20
 UPGRADES ?= 3
+DRAWS ?= 300
 INPUTS ?= 100000
 RUNS ?= 3
 NODES ?= 1
@@ -56,7 +57,7 @@ export PROTOC ?= /opt/homebrew/opt/protobuf@21/bin/protoc
 endif
 endif
 
-.PHONY: help run cluster build release test suites clients statements kubernetes products verify fix sim lifecycle mutants bench chaos powercut diskfaults upgrade fixtures abuse fuzz clean deps
+.PHONY: help run cluster build release test suites clients statements corners kubernetes products verify audit fix sim lifecycle mutants bench chaos powercut diskfaults upgrade fixtures abuse fuzz clean deps
 
 help: ## list all targets
 	@grep -E '^[a-z]+:.*##' Makefile | sed 's/:.*## /	/' | expand -t 10
@@ -100,6 +101,11 @@ statements: deps ## run the etcd conformance tests against etcd itself (ETCD=3.7
 	@$(if $(ETCD),,command -v etcd >/dev/null || { echo "etcd is not there: run \`make clients\`, or install it"; exit 1; })
 	etcd=$(ETCD_PROGRAM) && ETCD_PROGRAM=$$etcd $(CARGO) test --test etcd_conformance
 
+corners: deps ## start etcd 3.7 and metastore with DRAWS=n sets of odd settings (needs Go; SEED=x; RECORD=1)
+	etcd=$$(scripts/etcd.sh "$(abspath $(TARGET_DIR))/etcd" $(or $(ETCD),3.7.5)) && \
+	ETCD_PROGRAM=$$etcd DRAWS=$(DRAWS) SEED=$(or $(SEED),1) $(if $(RECORD),RECORD=1) \
+		$(CARGO) test --workspace --test etcd_command_line what_starts_etcd -- --ignored --nocapture
+
 kubernetes: build ## run Kubernetes' own storage tests, each against NODES=n members (needs Go)
 	METASTORE_MEMBERS=$(NODES) scripts/kubernetes.sh "$(abspath $(BINARY))" "$(abspath $(TARGET_DIR))/kubernetes"
 
@@ -113,6 +119,10 @@ verify: deps ## check formatting, lints and documentation
 	$(CARGO) clippy --workspace --all-targets --features metastore-fuzz/guided -- -D warnings
 	$(CARGO) clippy --features mutants --example mutants --tests -- -D warnings
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --no-deps --workspace --lib --examples
+
+audit: ## check the dependencies against the RustSec advisories (needs the network)
+	@command -v cargo-deny >/dev/null || cargo install --locked cargo-deny
+	cargo deny --locked --workspace check advisories
 
 fix: deps ## format, and apply clippy's automatic fixes
 	@scripts/deps.sh lint

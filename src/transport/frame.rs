@@ -156,6 +156,19 @@ mod tests {
         message
     }
 
+    /// Guards the reason why RUSTSEC-2024-0437 is ignored: a decoder that recursed into unknown
+    /// groups would overflow its stack here.
+    #[test]
+    fn nested_groups_are_refused_without_recursion() {
+        // Starts of a group with the unknown field number 100.
+        let groups = [0xa3, 0x06].repeat(1_000_000);
+        let mut in_entry = vec![7 << 3 | 2];
+        prost::encode_length_delimiter(groups.len(), &mut in_entry).expect("room");
+        in_entry.extend(&groups);
+        assert!(decode(&groups).is_err() && decode(&in_entry).is_err());
+        assert!(decode(&[0xa3, 0x06, 0xa4, 0x06]).is_ok(), "a single group is skipped");
+    }
+
     #[tokio::test]
     async fn messages_survive_any_cut_into_chunks() {
         let mut bytes = BytesMut::new();

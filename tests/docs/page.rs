@@ -102,7 +102,8 @@ pub fn paths_below(directory: &str) -> Vec<String> {
 /// Returns all pages.
 pub fn pages() -> Vec<Page> {
     let mut paths = paths_below("docs");
-    paths.extend(["README.md", "CONTRIBUTING.md", "CHANGELOG.md"].map(str::to_owned));
+    paths
+        .extend(["README.md", "CONTRIBUTING.md", "CHANGELOG.md", "SECURITY.md"].map(str::to_owned));
     paths.iter().filter(|path| path.ends_with(".md")).map(|path| Page::load(path)).collect()
 }
 
