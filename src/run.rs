@@ -52,6 +52,14 @@ pub fn run_until_set(
     password: Option<RootPassword>,
     logger: Logger,
 ) -> Result<(), Fatal> {
+    // Exit code 0 tells a script that the password is set.
+    let when_stopped = match password {
+        Some(_) => Err(Fatal::new(
+            "the member has ended before it could confirm a new password for root",
+            "start it again with --reset-root-password-file, while a quorum runs",
+        )),
+        None => Ok(()),
+    };
     // There are two runtimes, so that messages between members never wait behind client requests. A
     // heartbeat that waits there can cost a leader its leadership.
     let processors = available_parallelism().map_or(1, usize::from);
@@ -76,12 +84,13 @@ pub fn run_until_set(
         thread::Builder::new().name("node".to_owned()).spawn(run_node).map_err(workers::refused)?
     };
     let outcome = match end.recv() {
-        Ok(End::Served(outcome)) => outcome,
+        Ok(End::Served(Ok(Ending::PasswordSet))) => Ok(()),
+        Ok(End::Served(outcome)) => outcome.and(when_stopped),
         Ok(End::WhileStarting(name)) => {
             // The data on disk are as after a crash, which the next start can handle.
             slog::info!(logger, "stopping on {name}, before the start has finished");
             supervisor::stopping(&logger);
-            return Ok(());
+            return when_stopped;
         }
         Err(RecvError) => {
             let remedy = "this is a defect, please report it; start the node again";
@@ -99,10 +108,17 @@ pub fn run_until_set(
 /// Reason why a run ends.
 enum End {
     /// The node was stopped or removed, or it failed.
-    Served(Result<(), Fatal>),
+    Served(Result<Ending, Fatal>),
     /// A signal arrived during the start. The start reads databases without a point at which it
     /// could be cancelled, so the process ends without waiting for it.
     WhileStarting(&'static str),
+}
+
+/// Reason why a node has ended without an error.
+enum Ending {
+    /// It was told to stop, or was removed.
+    Stopped,
+    PasswordSet,
 }
 
 async fn serve(
@@ -111,7 +127,7 @@ async fn serve(
     clients: &Handle,
     stop: &Stop,
     logger: Logger,
-) -> Result<(), Fatal> {
+) -> Result<Ending, Fatal> {
     let mut serving = Serving::start(config, clients, logger.clone()).await?;
     stop.has_started();
     let handle = serving.node.handle();
@@ -129,17 +145,17 @@ async fn serve(
         set = after_joining => {
             supervisor::stopping(&logger);
             serving.node.hand_over().await;
-            set
+            set.map(|()| Ending::PasswordSet)
         }
         ended = serving.node.ended() => {
             supervisor::stopping(&logger);
-            ended
+            ended.map(|()| Ending::Stopped)
         }
         name = stop.told() => {
             slog::info!(logger, "stopping on {name}");
             supervisor::stopping(&logger);
             serving.node.hand_over().await;
-            Ok(())
+            Ok(Ending::Stopped)
         }
     };
     if ended.is_err() {

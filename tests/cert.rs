@@ -204,6 +204,32 @@ fn renewed_files_keep_their_owner_and_mode() {
 }
 
 #[test]
+fn a_renewal_follows_a_link_and_keeps_an_access_list() {
+    const ATTRIBUTE: &str = "system.posix_acl_access";
+    let certs = Certs::with_ca();
+    certs.make(&["member", "a"]);
+    let link = Path::new(&certs.dir()).join("member-a.key");
+    let target = link.with_file_name("elsewhere");
+    fs::rename(&link, &target).expect("move the key");
+    std::os::unix::fs::symlink(&target, &link).expect("make a link");
+    // Version 2, then tag, rights and id for the owner, user 4711, the group, the mask and others.
+    let entries =
+        [(1, 6, u32::MAX), (2, 4, 4711), (4, 0, u32::MAX), (16, 4, u32::MAX), (32, 0, u32::MAX)];
+    let words = entries.into_iter().flat_map(|(tag, rights, id)| [tag | rights << 16, id]);
+    let list: Vec<u8> = [2].into_iter().chain(words).flat_map(u32::to_le_bytes).collect();
+    let has_list = rustix::fs::setxattr(&target, ATTRIBUTE, &list, rustix::fs::XattrFlags::empty());
+    let before = certs.read("elsewhere");
+    certs.make(&["member", "a", "--renew"]);
+    assert!(link.is_symlink() && certs.read("elsewhere") != before);
+    if has_list.is_err() {
+        return skipped("an access control list", "this file system has none");
+    }
+    let mut kept = vec![0; list.len()];
+    rustix::fs::getxattr(&target, ATTRIBUTE, &mut kept[..]).expect("a list");
+    assert_eq!(kept, list);
+}
+
+#[test]
 fn a_renewed_ca_keeps_its_key_and_what_it_has_signed() {
     let certs = Certs(tempfile::tempdir().expect("a directory"));
     certs.make(&["ca", "--name", "Store CA", "--valid", "1h"]);

@@ -123,7 +123,7 @@ async fn open_ports(
 fn open_urls(config: &Config, acceptor: &Acceptor) -> Result<Vec<Group>, Fatal> {
     let mut groups = Vec::new();
     for (purpose, setting) in [
-        (Purpose::Monitoring, "address in --listen-metrics-urls"),
+        (Purpose::Monitoring, "--metrics-port or address in --listen-metrics-urls"),
         (Purpose::Http, "address in --listen-client-http-urls"),
         (Purpose::Grpc, "address in --listen-client-urls"),
         (Purpose::Clients, "address in --listen-client-urls"),

@@ -81,10 +81,15 @@ impl Place {
 }
 
 impl Running {
-    /// Sends SIGTERM, and waits for a clean end.
-    pub async fn terminate(mut self) {
+    /// Sends SIGTERM.
+    pub fn ask_to_stop(&self) {
         let pid = Pid::from_raw(self.0.id().try_into().expect("a process id"));
         kill(pid, Signal::SIGTERM).expect("send a signal");
+    }
+
+    /// Sends SIGTERM, and waits for a clean end.
+    pub async fn terminate(mut self) {
+        self.ask_to_stop();
         let status = eventually("the end", async || self.0.try_wait().expect("a child")).await;
         assert!(status.success(), "{status}");
     }

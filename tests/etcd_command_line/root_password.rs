@@ -64,6 +64,13 @@ async fn reset_in_a_running_cluster(start: fn(&Site, usize, &[&str]) -> Running)
         assert!(!logs_in(&site, member, "forgotten").await);
         site.endpoint(member).expect(401, Method::GET, "/key", "").await;
     }
+
+    // Without a quorum nothing is set, and a stop must not look like success.
+    drop(members);
+    let waiting = start(&site, 2, &[RESET]);
+    crate::wait_for(&site.endpoint(2), "/-/livez").await;
+    waiting.ask_to_stop();
+    site.ends(2, waiting, 1, "before it could confirm a new password").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

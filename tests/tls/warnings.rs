@@ -56,6 +56,17 @@ async fn the_end_of_each_certificate_is_in_the_log_the_metrics_and_the_status() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_authority_that_may_issue_nothing_gets_a_warning_at_the_start() {
+    let mut server = Server::new();
+    let unfit =
+        Authority::with(server.dir.path(), "unfit", |params| params.is_ca = rcgen::IsCa::NoCa);
+    unfit.issue("server", |_| {});
+    server.node.set("--trusted-ca-file", unfit.file());
+    server.node.spawn();
+    server.node.wait_log("the authority admits nobody else").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn users_behind_an_open_peer_port_get_a_warning() {
     const WARNING: &str = "users are on, but the peer port admits everybody";
     let mut cluster = Cluster::new(3);

@@ -25,6 +25,8 @@ use crate::{
 /// key usage. One that cannot be read must not count as absent.
 const RESTRICTIONS: [u8; 6] = [15, 17, 19, 30, 36, 37];
 
+const EMPTY_SEQUENCE: &[u8] = &[0x30, 0];
+
 /// Purpose for which a certificate is presented.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Usage {
@@ -135,6 +137,8 @@ impl Certificate {
             ParsedExtension::KeyUsage(usage) => {
                 self.may_sign = usage.flags == 0 || usage.key_cert_sign();
             }
+            // As in Go, an empty list restricts nothing.
+            ParsedExtension::ExtendedKeyUsage(_) if extension.value == EMPTY_SEQUENCE => {}
             ParsedExtension::ExtendedKeyUsage(listed) => self.usages.retain(|usage| match usage {
                 Usage::Client => listed.any || listed.client_auth,
                 Usage::Server => listed.any || listed.server_auth,
@@ -188,8 +192,8 @@ impl Certificate {
     }
 
     /// Returns the addresses for which the certificate is valid.
-    pub fn addresses(&self) -> &[IpAddr] {
-        &self.names.addresses
+    pub fn addresses(&self) -> Vec<IpAddr> {
+        self.names.addresses.iter().map(IpAddr::to_canonical).collect()
     }
 
     /// Returns whether its extended key usage allows this usage.

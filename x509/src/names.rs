@@ -11,6 +11,7 @@ use crate::Refusal;
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Names {
     pub(crate) hosts: Vec<String>,
+    /// As they are written: for constraints, an IPv4-mapped address is one of IPv6, as in Go.
     pub(crate) addresses: Vec<IpAddr>,
     mailboxes: Vec<String>,
     uris: Vec<String>,
@@ -26,7 +27,7 @@ impl Names {
                 GeneralName::RFC822Name(mailbox) => names.mailboxes.push((*mailbox).to_owned()),
                 GeneralName::URI(uri) => names.uris.push((*uri).to_owned()),
                 GeneralName::IPAddress(bytes) => {
-                    names.addresses.push(address(bytes).ok_or_else(malformed)?.to_canonical());
+                    names.addresses.push(address(bytes).ok_or_else(malformed)?);
                 }
                 GeneralName::Invalid(..) => return Err(malformed()),
                 _ => {}
@@ -40,7 +41,7 @@ impl Names {
     pub(crate) fn cover(&self, host: &str) -> bool {
         let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
         if let Ok(address) = bare.parse::<IpAddr>() {
-            return self.addresses.contains(&address.to_canonical());
+            return self.addresses.iter().any(|own| own.to_canonical() == address.to_canonical());
         }
         let relative = host.strip_suffix('.').unwrap_or(host);
         let covers = |name: &String| match (name.strip_prefix("*."), relative.split_once('.')) {
@@ -142,7 +143,9 @@ impl NameConstraints {
             Some((one_user, one_host)) => one_user == user && one_host.eq_ignore_ascii_case(host),
             None => is_in_domain(host, subtree),
         };
-        is_domain(host) && self.allow(|subtrees| &subtrees.mailboxes, contains)
+        // A quoted user would differ from the excluded one that it stands for.
+        let is_plain = !user.contains(['"', '\\']);
+        is_plain && is_domain(host) && self.allow(|subtrees| &subtrees.mailboxes, contains)
     }
 
     fn allow_uri(&self, uri: &str) -> bool {

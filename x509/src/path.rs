@@ -7,6 +7,9 @@ use crate::{Certificate, Chain, Refusal, Usage, certificate::Role, key::check_si
 /// Maximum number of signatures that one search verifies, as in Go. It also limits the depth.
 const MAX_SIGNATURES: usize = 100;
 
+/// Identifier of anyPolicy, which counts only by rules that are not followed here.
+const ANY_POLICY: &str = "2.5.29.32.0";
+
 /// Trusted certificates.
 #[derive(Debug, Clone, Default)]
 pub struct Authorities(pub Vec<Certificate>);
@@ -40,6 +43,15 @@ impl Authorities {
             error: CertificateError::UnknownIssuer.into(),
         };
         search.extend(&check).ok_or(search.error)
+    }
+
+    /// Returns why the trusted certificates that `child` names as its issuer may issue nothing, if
+    /// there are any and that holds for all of them.
+    pub fn unfit_issuer_of(&self, child: &Certificate) -> Option<Refusal> {
+        let named =
+            self.0.iter().filter(|it| it.subject == child.issuer && !self.0.contains(child));
+        let refusals = named.map(|issuer| check_right_to_issue(issuer, 0, true).err());
+        refusals.collect::<Option<Vec<_>>>()?.pop()
     }
 }
 
@@ -186,7 +198,10 @@ fn check_limits(
 fn check_policies(path: &[&Certificate]) -> Result<(), Refusal> {
     let Some(strict) = path.iter().find(|it| it.policies.are_required) else { return Ok(()) };
     let is_shared = |policy: &String| {
-        path.iter().all(|it| !it.policies.are_mapped && it.policies.identifiers.contains(policy))
+        policy != ANY_POLICY
+            && path
+                .iter()
+                .all(|it| !it.policies.are_mapped && it.policies.identifiers.contains(policy))
     };
     if strict.policies.identifiers.iter().any(is_shared) {
         return Ok(());

@@ -66,7 +66,13 @@ impl Given {
         match path {
             Some(path) => {
                 given = Self::read_file(path)?;
-                let lost = own::OPTIONS.iter().filter(|flag| typed.contains(flag.name));
+                let is_variable = |flag: &Flag| {
+                    let name = flag.name.to_ascii_uppercase().replace('-', "_");
+                    !variable(&format!("ETCD_{name}")).is_empty()
+                };
+                let lost = own::OPTIONS
+                    .iter()
+                    .filter(|flag| typed.contains(flag.name) || is_variable(flag));
                 let warning = |flag: &Flag| {
                     format!("--{} is ignored; set it in the configuration file", flag.name)
                 };
@@ -230,6 +236,12 @@ impl Given {
                          command-line flag (either unset environment variable or disable flag): \
                          {variable}"
                     )));
+                }
+                // Scripts for etcd have such variables for their clients, and mean seconds.
+                Some(Meaning::Flag(Flag { kind: ValueKind::OwnDuration, .. }))
+                    if value.trim().parse::<f64>().is_ok_and(|number| number != 0.0) =>
+                {
+                    self.warnings.push(format!("{variable} is ignored: it has no unit, such as s"));
                 }
                 Some(Meaning::Flag(flag)) => self.parse(flag, value).map_err(|why| {
                     settings(format!("invalid value {value:?} for {variable}: {why}"))

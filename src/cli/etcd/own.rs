@@ -87,6 +87,14 @@ mod tests {
     }
 
     #[test]
+    fn a_variable_with_a_duration_needs_a_unit() {
+        let variables = [("ETCD_REQUEST_TIMEOUT".to_owned(), "5".to_owned())];
+        let given = Given::read(&[], variables).expect("etcd starts with it");
+        assert_eq!(given.get("request-timeout"), None);
+        assert!(given.warnings[0].contains("no unit"), "{:?}", given.warnings);
+    }
+
+    #[test]
     fn every_option_works_as_flag_as_variable_and_in_the_file() {
         for option in DEFINITION.get_arguments() {
             let name = option.get_long().expect("a long name");

@@ -302,7 +302,7 @@ impl Acceptor {
         let remote = from.to_string();
         let names = certificate.as_ref().map(|it| it.dns_names().join(",")).unwrap_or_default();
         let addresses = certificate.iter().flat_map(|it| it.addresses());
-        let addresses: Vec<_> = addresses.map(ToString::to_string).collect();
+        let addresses: Vec<_> = addresses.map(|address| address.to_string()).collect();
         let addresses = addresses.join(",");
         if *is_probe {
             debug!(logger, "rejected connection on {side} endpoint";
@@ -327,7 +327,7 @@ impl Tls {
         }
         let Some(from) = from.filter(|_| self.checks_addresses) else { return Ok(()) };
         let address = from.ip().to_canonical();
-        address::check(certificate.addresses(), certificate.dns_names(), address).await
+        address::check(&certificate.addresses(), certificate.dns_names(), address).await
     }
 }
 

@@ -96,12 +96,15 @@ impl Monitor {
             (CERTIFICATE, &credentials.server_pair),
             (CLIENT_CERTIFICATE, &credentials.client_pair),
         ];
+        let authorities = read(credentials.listed.as_ref(), &mut warnings);
         for (kind, pair) in pairs {
             let Some(pair) = read(pair.as_deref(), &mut warnings) else { continue };
             let chain: Vec<_> = pair.cert.iter().flat_map(|der| Certificate::parse(der)).collect();
             expiries.extend(expiries_of(port, kind, &chain));
+            let unfit = authorities.as_ref().zip(chain.last());
+            let unfit = unfit.and_then(|(listed, last)| listed.unfit_issuer_of(last));
+            warnings.extend(unfit.map(|why| format!("the authority admits nobody else: {why}")));
         }
-        let authorities = read(credentials.listed.as_ref(), &mut warnings);
         expiries.extend(authorities.iter().flat_map(|all| expiries_of(port, AUTHORITY, &all.0)));
         let revoked = credentials.revoked.as_ref().and_then(|list| {
             if let Err(why) = list.current() {
@@ -173,7 +176,10 @@ fn expiries_of(port: &str, kind: &str, certificates: &[Certificate]) -> Vec<Cert
         port: port.to_owned(),
         kind: kind.to_owned(),
         position,
-        common_name: certificate.common_name.clone(),
+        common_name: match certificate.common_name.as_str() {
+            "" => format!("serial {}", certificate.serial),
+            name => name.to_owned(),
+        },
         not_after: certificate.not_after,
     };
     certificates.iter().zip(1..).map(expiry).collect()
@@ -187,7 +193,7 @@ fn warning(expiry: &CertificateExpiry, now: i64) -> Option<String> {
         _ => return None,
     };
     Some(format!(
-        "the {} {:?} {event}, at {}; replace it in its file, which needs no restart",
+        "the {} {:?} {event}, at {}; replace or remove it in its file, which needs no restart",
         expiry.kind.replace('_', " "),
         expiry.common_name,
         date(expiry.not_after)

@@ -12,7 +12,9 @@ pub fn explain(error: &io::Error) -> Option<String> {
     if error.kind() == io::ErrorKind::UnexpectedEof {
         return Some("unexpected EOF".to_owned());
     }
-    error.get_ref()?.downcast_ref::<Error>().map(text)
+    let cause = error.get_ref()?;
+    // hyper-rustls wraps the error of a handshake in a second `io::Error`.
+    cause.downcast_ref::<Error>().map(text).or_else(|| explain(cause.downcast_ref()?))
 }
 
 /// Returns the text of an error of rustls.
@@ -70,4 +72,17 @@ fn name(alert: AlertDescription) -> String {
         other => return format!("{other:?}"),
     };
     name.to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_refusal_is_a_sentence_however_often_it_is_wrapped() {
+        let refusal = Error::from(Refusal::new("it is no authority", "use another"));
+        let wrapped = io::Error::other(io::Error::other(refusal));
+        let explained = explain(&wrapped).expect("an error of TLS");
+        assert!(explained.contains("x509: it is no authority"), "{explained}");
+    }
 }
