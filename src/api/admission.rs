@@ -40,6 +40,22 @@ impl Admission {
     pub(super) fn client(&self) -> &Client {
         self.requester.client()
     }
+
+    /// Identifies the sender of a request again if users or roles have changed while it was queued, or
+    /// while the gateway read its body.
+    pub(super) async fn refresh(extensions: &mut Extensions, identities: &Identities) {
+        let Some(admission) = extensions.get_mut::<Self>() else { return };
+        if identities.is_stale(&admission.requester) {
+            // Boxed, so that it does not enlarge the future of every request.
+            match Box::pin(identities.refreshed(&admission.requester)).await {
+                Ok(requester) => admission.requester = requester,
+                Err(why) => {
+                    admission.requester = Requester::new(None, admission.client().clone());
+                    admission.failure = Some(why);
+                }
+            }
+        }
+    }
 }
 
 /// The data with which a request is answered.

@@ -227,6 +227,11 @@ impl Client {
         matches!(self.0.owner, Owner::Stranger(_))
     }
 
+    /// Returns whether the client was admitted while users were off.
+    pub(super) fn needs_no_user(&self) -> bool {
+        matches!(self.0.owner, Owner::Address(_))
+    }
+
     /// Returns the address and the port of the connection.
     pub(super) fn origin(&self) -> Option<Origin> {
         self.0.origin

@@ -14,7 +14,7 @@ use std::{
         Arc,
         atomic::{AtomicUsize, Ordering},
     },
-    time::Instant,
+    time::Duration,
 };
 
 use axum::{
@@ -26,7 +26,7 @@ use axum::{
 use futures_util::future::BoxFuture;
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
-    time::timeout_at,
+    time::{Instant, timeout_at},
 };
 use tonic::Status;
 
@@ -54,6 +54,9 @@ const SHARE: usize = 16;
 /// Number of queued requests, beyond the shares of their connections, that are processed at once.
 /// It is high enough to fill every batch of the log.
 const TURNS: usize = 2_048;
+
+/// Time after its deadline in which a stranger can still receive the reason for the end.
+const LAST_WORDS: Duration = Duration::from_secs(2);
 
 /// Admission control for requests. Clones share their state.
 #[derive(Debug, Clone)]
@@ -129,7 +132,7 @@ impl Gate {
         };
         let code = etcd::code_label(response.headers());
         self.metrics.observe_grpc(path, code, started.elapsed());
-        (response, place)
+        (response, place.map(|place| place.until(deadline)))
     }
 
     /// Answers a plain (non-gRPC) request as [`Gate::pass_call`] answers a call.
@@ -175,13 +178,14 @@ impl Gate {
             response.status().as_u16(),
             started.elapsed(),
         );
+        let place = place.map(|place| place.until(deadline));
         (if plain.is_head { without_body(response) } else { response }, place)
     }
 }
 
 /// Returns the answer, or that of `late` once the deadline has passed.
 fn within<'a, T: 'a>(
-    deadline: Option<tokio::time::Instant>,
+    deadline: Option<Instant>,
     answer: BoxFuture<'a, T>,
     late: impl FnOnce() -> T + Send + 'a,
 ) -> BoxFuture<'a, T> {
@@ -199,6 +203,8 @@ pub struct Permit {
     /// Whether the request is beyond its connection's share.
     waits: bool,
     may_rest: bool,
+    /// Time at which a stranger loses an answer that it has not read.
+    deadline: Option<Instant>,
     metrics: Metrics,
 }
 
@@ -233,14 +239,24 @@ impl Permit {
             own,
             waits,
             may_rest: kind == Kind::Lasting { tells: true } && !client.is_stranger(),
+            deadline: None,
             metrics: metrics.clone(),
         })
+    }
+
+    fn until(mut self, deadline: Option<Instant>) -> Self {
+        self.deadline = deadline.map(|deadline| deadline + LAST_WORDS);
+        self
     }
 }
 
 impl Held for Option<Permit> {
     fn may_rest(&self) -> bool {
         self.as_ref().is_some_and(|place| place.may_rest)
+    }
+
+    fn deadline(&self) -> Option<Instant> {
+        self.as_ref()?.deadline
     }
 }
 

@@ -102,6 +102,10 @@ impl Held for (Option<Permit>, Option<OwnedSemaphorePermit>) {
     fn may_rest(&self) -> bool {
         self.0.may_rest()
     }
+
+    fn deadline(&self) -> Option<tokio::time::Instant> {
+        self.0.deadline()
+    }
 }
 
 impl Service for Restricted {

@@ -29,7 +29,7 @@ use futures_util::future::BoxFuture;
 use hyper::body::{Frame, Incoming, SizeHint};
 use parking_lot::Mutex;
 use tokio::{
-    sync::oneshot,
+    sync::{Notify, oneshot},
     time::{self, Instant},
 };
 use tokio_util::sync::CancellationToken;
@@ -77,6 +77,11 @@ pub trait Held: Send + Sync + 'static {
     /// Returns whether the client may leave the answer unread for any time. This is for answers
     /// that occupy little then, and continue with new data.
     fn may_rest(&self) -> bool;
+
+    /// Returns the time at which the answer is aborted, whether or not the client reads it.
+    fn deadline(&self) -> Option<Instant> {
+        None
+    }
 }
 
 impl Held for () {
@@ -146,6 +151,8 @@ pub(crate) struct Connection {
     // A lock because all answers share this, though all run in the connection's task. Held for one
     // insertion or removal.
     deliveries: Mutex<Deliveries>,
+    /// Tells [`overdue`](Self::overdue) of a deadline that may be earlier than it expects.
+    hastened: Notify,
 }
 
 /// Deadlines of the pieces of answers that are being sent.
@@ -170,7 +177,16 @@ impl Connection {
         let tally = RequestCount { expendable: slot.expendable(), ..RequestCount::default() };
         let opening = HeadProgress::default();
         let deliveries = Mutex::default();
-        Arc::new(Self { slot, tally, time_limit, closing, arrivals, opening, deliveries })
+        Arc::new(Self {
+            slot,
+            tally,
+            time_limit,
+            closing,
+            arrivals,
+            opening,
+            deliveries,
+            hastened: Notify::new(),
+        })
     }
 
     pub(crate) fn closing(&self) -> &CancellationToken {
@@ -228,14 +244,18 @@ impl Connection {
                 let first = due.first().map(|(due, ..)| *due);
                 next = next.min(first.unwrap_or(next)).min(last_call.unwrap_or(next));
             }
-            time::sleep_until(next).await;
+            let _is_due = time::timeout_at(next, self.hastened.notified()).await;
         }
     }
 
     fn deliver(self: &Arc<Self>, bytes: usize, request: u64) -> Delivery {
         let slowest = Duration::from_secs(bytes as u64 / MIN_BYTES_PER_SECOND);
+        self.deliver_by(Instant::now() + self.time_limit + slowest, request)
+    }
+
+    fn deliver_by(self: &Arc<Self>, deadline: Instant, request: u64) -> Delivery {
         let mut deliveries = self.deliveries.lock();
-        let due = (Instant::now() + self.time_limit + slowest, deliveries.next, request);
+        let due = (deadline, deliveries.next, request);
         deliveries.next += 1;
         deliveries.due.insert(due);
         Delivery { connection: Arc::clone(self), due }
@@ -321,13 +341,22 @@ impl<S: Service> hyper::service::Service<Request<Incoming>> for Answers<S> {
                 return Ok(answer);
             }
             if answer.body().is_end_stream() {
+                // Before `held`, which may make the request an expendable one.
+                drop(under_way);
                 return Ok(answer);
             }
-            let held = Some(Arc::new((under_way, held)));
+            let whole = held.deadline().map(|deadline| under_way.0.deliver_by(deadline, number));
+            if whole.is_some() {
+                under_way.0.hastened.notify_one();
+            }
+            let held = Some(Arc::new((under_way, held, whole)));
             Ok(answer.map(|body| Body::new(Answer::new(body, number, held))))
         })
     }
 }
+
+/// Guard of a request, its resources, and the deadline of its whole answer.
+type Kept<H> = (UnderWay, H, Option<Delivery>);
 
 /// Body of an answer. The client must receive each piece in time.
 struct Answer<H> {
@@ -337,7 +366,7 @@ struct Answer<H> {
     /// Unsent rest of the last piece.
     rest: Bytes,
     /// Guard and resources, kept until the last piece has been sent.
-    held: Option<Arc<(UnderWay, H)>>,
+    held: Option<Arc<Kept<H>>>,
     /// Ready once the last large piece was received.
     taken: Option<oneshot::Receiver<()>>,
     /// End of the answer, from when it is known until it is returned.
@@ -345,7 +374,7 @@ struct Answer<H> {
 }
 
 impl<H: Held> Answer<H> {
-    fn new(body: Body, number: u64, held: Option<Arc<(UnderWay, H)>>) -> Self {
+    fn new(body: Body, number: u64, held: Option<Arc<Kept<H>>>) -> Self {
         Self { body, number, rest: Bytes::new(), held, taken: None, end: None }
     }
 

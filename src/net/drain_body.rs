@@ -107,13 +107,13 @@ impl Drop for RequestBody {
             let expendable = self.connection.tally().expendable();
             let closing = self.connection.closing().clone();
             self.connection.arrivals().add(async move {
-                let _expendable = expendable;
+                // Dropped in this order, so that the request ends as an expendable one.
+                let _guards = (under_way, expendable);
                 // Longer or slower bodies are cut off.
                 tokio::select! {
                     _ = timeout(MOST_TIME, throw_away(body)) => {}
                     () = async { closing.cancelled().await; sleep(LAST_TIME).await } => {}
                 }
-                drop(under_way);
             });
         }
     }

@@ -288,7 +288,7 @@ impl<S: Service> Server<S> {
                     }
                     // The waiting connection is closed, because room may be made for the one behind
                     // it, which may come from another address.
-                    later = self.slots.stalled().then(|()| listener.accept()) => next = Some(later),
+                    later = self.slots.stalled(connected.from.ip()).then(|()| listener.accept()) => next = Some(later),
                 },
                 Err(error) if belongs_to_the_peer(&error) => {}
                 Err(error) => {

@@ -5,8 +5,9 @@
 //! hold connections without using them cannot keep others out. New connections wait only while
 //! every connection has a request in progress, or is so new that it may be about to send one.
 //!
-//! Busy connections cannot keep others out either, if they come from one address: an address with
-//! more than a quarter of the slots gives one up for an address that has fewer.
+//! Busy connections cannot keep other addresses out either. While hardly any connection is idle, the
+//! address with the most gives one up for an address that has fewer. A newcomer is idle until it has
+//! a request of a user, so strangers can take only those few.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -41,10 +42,8 @@ pub(crate) struct Slots {
 #[derive(Debug)]
 struct SlotTable {
     places: Arc<Semaphore>,
-    /// Number of slots that an address can keep whoever else asks.
-    fair_share: usize,
-    /// Time when the last slot was taken, in nanoseconds since the start.
-    last_taken: AtomicU64,
+    /// Number of idle connections from which on no busy one is evicted.
+    enough_idle: usize,
     grace: Duration,
     start: Instant,
     // A lock because each connection has its own task. Held for one insertion or removal, or to
@@ -57,9 +56,17 @@ struct SlotTable {
 #[derive(Debug, Default)]
 struct Connections {
     by_turn: BTreeMap<Turn, Arc<SlotState>>,
-    /// Connections by their address and their id, without those that were evicted.
-    by_address: HashMap<IpAddr, BTreeMap<u64, Arc<SlotState>>>,
+    by_address: HashMap<IpAddr, AddressSlots>,
     last_id: u64,
+}
+
+/// Connections of one address.
+#[derive(Debug)]
+struct AddressSlots {
+    /// Connections by their id, without those that were evicted.
+    open: BTreeMap<u64, Arc<SlotState>>,
+    /// Time when one of them last ended by itself, or when the first was accepted.
+    last_closed: Instant,
 }
 
 /// Nanoseconds since the start, and the connection's id to distinguish equal times.
@@ -99,8 +106,7 @@ impl Slots {
         Self {
             shared: Arc::new(SlotTable {
                 places: Arc::new(Semaphore::new(count)),
-                fair_share: count / 4,
-                last_taken: AtomicU64::new(0),
+                enough_idle: count.div_ceil(16),
                 grace,
                 start: Instant::now(),
                 connections: Mutex::default(),
@@ -127,22 +133,32 @@ impl Slots {
         }
     }
 
-    /// Returns once no slot was taken for so long that any idle connection would have made room.
-    pub(crate) async fn stalled(&self) {
-        let since = self.shared.now() - self.shared.last_taken.load(Ordering::Relaxed);
-        sleep((2 * self.shared.grace).saturating_sub(Duration::from_nanos(since))).await;
+    /// Returns once a connection from this address waits in vain: no connection is idle, its address
+    /// has the most, and none of those has ended for a while.
+    pub(crate) async fn stalled(&self, from: IpAddr) {
+        let address = address_group(from);
+        let is_stalled = || {
+            let connections = self.shared.connections.lock();
+            let own = connections.by_address.get(&address);
+            own.is_some_and(|own| own.last_closed.elapsed() >= 2 * self.shared.grace)
+                && connections.crowding(address).is_none()
+                && connections.idle().next().is_none()
+        };
+        while !is_stalled() {
+            sleep(LEAVE_TIME).await;
+        }
     }
 
     fn slot(&self, place: OwnedSemaphorePermit, address: IpAddr) -> Slot {
         let slot_state = Arc::new(SlotState::default());
-        let now = self.shared.now();
-        slot_state.last_end.store(now, Ordering::Relaxed);
-        self.shared.last_taken.store(now, Ordering::Relaxed);
+        slot_state.last_end.store(self.shared.now(), Ordering::Relaxed);
         let id = {
             let mut connections = self.shared.connections.lock();
             connections.last_id += 1;
             let id = connections.last_id;
-            connections.by_address.entry(address).or_default().insert(id, Arc::clone(&slot_state));
+            let first = || AddressSlots { open: BTreeMap::new(), last_closed: Instant::now() };
+            let own = connections.by_address.entry(address).or_insert_with(first);
+            own.open.insert(id, Arc::clone(&slot_state));
             id
         };
         let slot =
@@ -181,14 +197,16 @@ impl SlotTable {
         Err(self.grace)
     }
 
-    /// Tells the newest connection of the address with the most to close, if that address has more
-    /// than its share, and still no fewer than `address` afterwards. Returns whether it did.
+    /// Tells the newest connection of an address that crowds out `address` to close, unless enough
+    /// connections are idle. Returns whether it did.
     fn evict_for(&self, address: IpAddr) -> bool {
         let mut connections = self.connections.lock();
-        let own = connections.by_address.get(&address).map_or(0, BTreeMap::len);
-        let most = connections.by_address.values_mut().max_by_key(|slots| slots.len());
-        let crowding = most.filter(|slots| slots.len() > self.fair_share.max(own + 1));
-        let Some((_, newest)) = crowding.and_then(BTreeMap::pop_last) else { return false };
+        if connections.idle().nth(self.enough_idle.saturating_sub(1)).is_some() {
+            return false;
+        }
+        let crowding = connections.crowding(address);
+        let slots = crowding.and_then(|crowding| connections.by_address.get_mut(&crowding));
+        let Some((_, newest)) = slots.and_then(|slots| slots.open.pop_last()) else { return false };
         newest.is_evicted.store(true, Ordering::Release);
         newest.push.notify_one();
         true
@@ -196,6 +214,19 @@ impl SlotTable {
 }
 
 impl Connections {
+    fn idle(&self) -> impl Iterator<Item = &Arc<SlotState>> {
+        let all = self.by_address.values().flat_map(|slots| slots.open.values());
+        all.filter(|slot_state| slot_state.idle_since().is_some())
+    }
+
+    /// Returns the address with the most connections, if it would have no fewer than `address` after
+    /// giving it one.
+    fn crowding(&self, address: IpAddr) -> Option<IpAddr> {
+        let own = self.by_address.get(&address).map_or(0, |slots| slots.open.len());
+        let (largest, slots) = self.by_address.iter().max_by_key(|(_, slots)| slots.open.len())?;
+        (slots.open.len() > own + 1).then_some(*largest)
+    }
+
     fn insert(&mut self, turn: Turn, slot_state: Arc<SlotState>) {
         slot_state.turn.store(turn.0, Ordering::Relaxed);
         self.by_turn.insert(turn, slot_state);
@@ -227,9 +258,12 @@ impl Slot {
         Arc::clone(&self.slot_state.expendable)
     }
 
-    /// Records the end of a request, after its answer was sent.
+    /// Records the end of a request, after its answer was sent. An expendable request must still count
+    /// as one: it does not renew the grace period, or repeating it would protect the connection.
     pub(crate) fn end(&self) {
-        self.slot_state.last_end.store(self.shared.now(), Ordering::Relaxed);
+        if self.slot_state.idle_since().is_none() {
+            self.slot_state.last_end.store(self.shared.now(), Ordering::Relaxed);
+        }
         self.slot_state.requests.fetch_sub(1, Ordering::Release);
     }
 
@@ -260,8 +294,10 @@ impl Drop for Slot {
         let turn = self.slot_state.turn.load(Ordering::Relaxed);
         connections.by_turn.remove(&(turn, self.id));
         if let Some(slots) = connections.by_address.get_mut(&self.address) {
-            slots.remove(&self.id);
-            if slots.is_empty() {
+            if slots.open.remove(&self.id).is_some() {
+                slots.last_closed = Instant::now();
+            }
+            if slots.open.is_empty() {
                 connections.by_address.remove(&self.address);
             }
         }
@@ -343,6 +379,7 @@ mod tests {
         second.begin();
         assert!(timeout(SOON, slots.take(HERE)).await.is_err());
         assert!(!is_pushed_out(&second).await);
+        slots.stalled(HERE).await;
         let mut other = pin!(slots.take(IpAddr::from([127, 0, 0, 2])));
         assert!(timeout(SOON, other.as_mut()).await.is_err());
         assert!(is_pushed_out(&second).await && !is_pushed_out(&first).await);
@@ -352,12 +389,26 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn no_busy_connection_is_evicted_while_others_are_idle() {
+        let slots = Slots::with_grace(3, Duration::from_secs(3600));
+        let busy = [slots.take(HERE).await, slots.take(HERE).await];
+        busy.iter().for_each(Slot::begin);
+        let _silent = slots.take(IpAddr::from([127, 0, 0, 2])).await;
+        assert!(timeout(SOON, slots.take(IpAddr::from([127, 0, 0, 3]))).await.is_err());
+        assert!(!is_pushed_out(&busy[1]).await);
+    }
+
+    #[tokio::test]
     async fn an_expendable_request_does_not_protect_its_connection() {
         let slots = Slots::with_grace(1, SHORT);
         let only = slots.take(HERE).await;
         only.begin();
         only.expendable().fetch_add(1, Ordering::Relaxed);
+        let accepted = only.slot_state.idle_since();
         sleep(2 * SHORT).await;
+        only.end();
+        only.begin();
+        assert_eq!(only.slot_state.idle_since(), accepted, "nor does the next one");
         assert!(timeout(SOON, slots.take(HERE)).await.is_err());
         assert!(is_pushed_out(&only).await);
     }

@@ -34,6 +34,7 @@ async fn the_end_of_each_certificate_is_in_the_log_the_metrics_and_the_status() 
     assert!(has_metric("peer", "authority", later).await);
     let status = || {
         let output = Command::new(env!("CARGO_BIN_EXE_metastore"))
+            .env_clear()
             .args(["status", "--endpoints", server.node.http().url()])
             .args(["--cacert", &server.authority.file()])
             .output()

@@ -3,7 +3,11 @@
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, future::join_all, stream};
-use metastore::proto::etcdserverpb::{WatchResponse, watch_client::WatchClient};
+use metastore::proto::etcdserverpb::{
+    WatchProgressRequest, WatchRequest, WatchResponse, watch_client::WatchClient,
+    watch_request::RequestUnion,
+};
+use reqwest::Method;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
@@ -19,7 +23,7 @@ use super::{
     table::{Caller, ROOT, USER, log_in, set_up},
 };
 
-const WEBSOCKET: &str = "GET /v3/watch HTTP/1.1\r\nHost: localhost\r\nConnection: Upgrade\r\n\
+pub const WEBSOCKET: &str = "GET /v3/watch HTTP/1.1\r\nHost: localhost\r\nConnection: Upgrade\r\n\
     Upgrade: websocket\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\r\n";
 
 async fn connect_from(member: &Member, host: u8) -> Channel {
@@ -49,7 +53,7 @@ async fn take_all(channel: &Channel, token: Option<&str>) -> Vec<Streaming<Watch
     }
 }
 
-async fn send(member: &Member, text: &str) -> TcpStream {
+pub async fn send(member: &Member, text: &str) -> TcpStream {
     let address = member.url.trim_start_matches("http://");
     let mut socket = TcpStream::connect(address).await.expect("a connection");
     socket.write_all(text.as_bytes()).await.expect("send a request");
@@ -57,7 +61,7 @@ async fn send(member: &Member, text: &str) -> TcpStream {
 }
 
 /// Reads from a connection until it has a text, or else until it ends.
-async fn read_until(socket: &mut TcpStream, text: &str) -> String {
+pub async fn read_until(socket: &mut TcpStream, text: &str) -> String {
     let mut read = Vec::new();
     while !String::from_utf8_lossy(&read).contains(text) {
         match timeout(PATIENCE, socket.read_buf(&mut read)).await.expect("an answer in time") {
@@ -111,6 +115,11 @@ async fn whatever_a_stranger_begins_ends_at_a_deadline() {
     let mut login = send(&member, &post("auth/authenticate", "{")).await;
     let mut objects = send(&member, &post("watch", r#"{"progress_request":{}}{"#)).await;
     let mut websocket = send(&member, WEBSOCKET).await;
+    let deaf = Endpoint::from_shared(member.url.clone()).expect("a URL");
+    let deaf = deaf.initial_stream_window_size(0).connect().await.expect("a connection");
+    let progress = Some(RequestUnion::ProgressRequest(WatchProgressRequest {}));
+    let requests = stream::iter([WatchRequest { request_union: progress }]);
+    let _unread = WatchClient::new(deaf).watch(requests.chain(stream::pending())).await;
 
     for socket in [&mut login, &mut objects] {
         assert!(read_until(socket, "log in first").await.contains("log in first"));
@@ -118,6 +127,11 @@ async fn whatever_a_stranger_begins_ends_at_a_deadline() {
     assert!(read_until(&mut websocket, "its end").await.starts_with("HTTP/1.1 101"));
     let end = timeout(PATIENCE, of_stranger.message()).await.expect("in time");
     assert_eq!(end.expect_err("an end").code(), Code::Unavailable);
+    // The user's stream and the question itself are left.
+    let in_flight = async || member.ask(Method::GET, "/-/metrics", "").await.1;
+    member
+        .until(async || in_flight().await.contains("metastore_http_requests_in_flight 2\n"))
+        .await;
     assert!(timeout(Duration::ZERO, of_user.next()).await.is_err(), "the older stream goes on");
     member.stop().await;
 }

@@ -20,12 +20,13 @@ use metastore::{
 };
 use reqwest::Method;
 use serde_json::{Value, json};
-use tokio::time::timeout;
+use tokio::{io::AsyncWriteExt as _, time::timeout};
 use tonic::{Code, Status, Streaming};
 
 use super::{
     INVALID_TOKEN, as_root,
     in_process::{Member, PATIENCE, free_port},
+    shares::{WEBSOCKET, read_until, send},
     table::{Caller, ROOT, USER, log_in, put, refused, set_up, text},
 };
 
@@ -172,6 +173,9 @@ async fn every_kind_of_stream_ends_with_its_user_or_its_password() {
         refused(next(&mut leaders).await, Code::Unauthenticated, INVALID_TOKEN);
         let waited = timeout(PATIENCE, waiting).await.expect("in time").expect("no panic");
         refused(waited, Code::Unknown, INVALID_TOKEN);
+        let root = caller(&member, ROOT).await;
+        let queue = async || root.get("a-lock/", "a-lock0").await.expect("the queue").count;
+        member.until(async || queue().await == 1).await;
         let lines = plain.text().await.expect("the stream ends");
         assert!(
             lines.lines().last().is_some_and(|last| last.contains("unauthenticated")),
@@ -187,7 +191,10 @@ async fn turning_users_on_ends_the_streams_that_have_none() {
     let mut anonymous = watch(&member, &Caller::new(&member.channel, None), &["x"]).await;
     let plain = member.http.get(format!("{}/later?watch", member.url));
     let plain = plain.basic_auth(ROOT.0, Some(ROOT.1)).send().await.expect("a stream");
+    let mut silent = send(&member, WEBSOCKET).await;
+    assert!(read_until(&mut silent, "\r\n\r\n").await.starts_with("HTTP/1.1 101"));
     set_up(&member.channel).await;
+    read_until(&mut silent, "its end").await;
     let root = caller(&member, ROOT).await;
     root.put(PutRequest { value: text("secret"), ..put("x") }).await.expect("a put");
     let end = loop {
@@ -196,7 +203,7 @@ async fn turning_users_on_ends_the_streams_that_have_none() {
             end => break end,
         }
     };
-    refused(end, Code::InvalidArgument, NO_USER);
+    refused(end, Code::Unavailable, NO_USER);
 
     // A stream that brought a password along goes on.
     root.put(put("later")).await.expect("a put");
@@ -205,6 +212,38 @@ async fn turning_users_on_ends_the_streams_that_have_none() {
     while !seen.contains("later") {
         let Ok(piece) = lines.next().await.unwrap_or_else(|| panic!("it has ended: {seen}"));
         seen += &String::from_utf8_lossy(&piece);
+    }
+    member.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_request_whose_body_comes_late_has_the_rights_of_that_time() {
+    let member = Member::start().await;
+    set_up(&member.channel).await;
+    let root = log_in(&member.channel, ROOT).await.expect("a login");
+    let ann = log_in(&member.channel, USER).await.expect("a login");
+    let mut held = Vec::new();
+    for (path, token, body, expected) in [
+        ("/v3/auth/user/changepw", &root, r#"{"name":"root","password":"stolen"}"#, "401"),
+        ("/v3/maintenance/snapshot", &root, "{}", "401"),
+        ("/-/compact", &root, r#"{"revision":2}"#, "401"),
+        ("/v3/kv/put", &ann, r#"{"key":"YQ=="}"#, "200"),
+    ] {
+        let head = format!(
+            "POST {path} HTTP/1.1\r\nHost: localhost\r\nAuthorization: {token}\r\n\
+             Expect: 100-continue\r\nContent-Length: {}\r\n\r\n",
+            body.len()
+        );
+        let mut socket = send(&member, &head).await;
+        // The member asks for the body once it has identified the sender.
+        assert!(read_until(&mut socket, "\r\n\r\n").await.contains("100 Continue"));
+        held.push((path, socket, body, expected));
+    }
+    administer(&member, "auth/user/changepw", json!({"name": "root", "password": "new"})).await;
+    for (path, mut socket, body, expected) in held {
+        socket.write_all(body.as_bytes()).await.expect("send the body");
+        let answer = read_until(&mut socket, "\r\n").await;
+        assert!(answer.starts_with(&format!("HTTP/1.1 {expected}")), "{path}: {answer:.200}");
     }
     member.stop().await;
 }
@@ -258,7 +297,9 @@ async fn an_empty_password_is_not_set_and_never_logs_in() {
 
     // etcd adds such a user, and its clients rely on that.
     administer(&member, "auth/user/add", json!({"name": "blank"})).await;
-    assert!(log_in(&member.channel, ("blank", "")).await.is_err());
+    for password in ["", "\0"] {
+        assert!(log_in(&member.channel, ("blank", password)).await.is_err(), "{password:?}");
+    }
     let request = member.http.get(format!("{}/-/status", member.url)).basic_auth("blank", Some(""));
     assert_eq!(request.send().await.expect("an answer").status(), 401);
     member.stop().await;

@@ -26,7 +26,7 @@ use super::budget::Client;
 use crate::{
     config::{TokenKind, Users},
     error::{Fatal, Rejected},
-    machine::{Auth, Right, SharedAuth},
+    machine::{Auth, ROOT, Right, SharedAuth},
     node::{Enforcement, Handle},
     proto::{
         Caller, GrantToken, Refused, command::Op, etcdserverpb::TxnRequest, outcome::Result as Is,
@@ -55,6 +55,8 @@ pub(super) struct User {
     pub name: Arc<str>,
     /// Auth revision at which the user was identified.
     revision: u64,
+    /// Proof of the name, for [`Identities::refreshed`].
+    credentials: Arc<Credentials>,
 }
 
 /// Sender of a request, on whose behalf the API acts.
@@ -85,7 +87,7 @@ impl Requester {
 
     /// Returns the identity for a command or a check.
     pub(super) fn caller(&self) -> Option<Caller> {
-        let User { name, revision } = self.user.as_ref()?;
+        let User { name, revision, .. } = self.user.as_ref()?;
         Some(Caller { user: (**name).to_owned(), auth_revision: *revision })
     }
 
@@ -94,6 +96,18 @@ impl Requester {
     pub(super) fn renewed(&self, handle: &Handle) -> Self {
         let renew = |user: User| User { revision: user.revision.max(handle.auth_stamp()), ..user };
         Self { user: self.user.clone().map(renew), ..self.clone() }
+    }
+
+    /// Returns the administrator, for removing what the member has created for this requester. The
+    /// user `root` has its role whenever permissions are enforced.
+    pub(super) fn for_cleanup(&self, handle: &Handle) -> Self {
+        let root = match handle.enforcement() {
+            Enforcement::On(revision) => {
+                Some(User { name: ROOT.into(), revision, credentials: Credentials::None.into() })
+            }
+            Enforcement::Unknown | Enforcement::Off => None,
+        };
+        Self::new(root, self.client.clone())
     }
 
     fn recording(&self) -> Self {
@@ -248,14 +262,14 @@ impl Identities {
                 Enforcement::On(revision) => break revision,
             }
         };
-        let user = match credentials {
+        let (name, revision) = match credentials {
             Credentials::None => return Ok(None),
-            Credentials::Certificate(name) => User { name: Arc::clone(name), revision },
+            Credentials::Certificate(name) => (Arc::clone(name), revision),
             Credentials::Token(token) => match &*self.tokens {
                 Tokens::Simple => self.user_of(token).await?,
                 Tokens::Jwt(jwt) => {
                     let claims = jwt.verify(token).ok_or(Unidentified::InvalidToken)?;
-                    User { name: claims.username.into(), revision: claims.revision }
+                    (claims.username.into(), claims.revision)
                 }
                 Tokens::None => return Err(Unidentified::InvalidToken),
             },
@@ -265,28 +279,44 @@ impl Identities {
                 if !self.passwords.check(client, user, password, stored).await {
                     return Err(Unidentified::WrongPassword);
                 }
-                User { name: user.as_str().into(), revision }
+                (user.as_str().into(), revision)
             }
         };
-        Ok(Some(user))
+        Ok(Some(User { name, revision, credentials: Arc::new(credentials.clone()) }))
+    }
+
+    /// Identifies a requester again if users or roles have changed since. Its client can delay a
+    /// request for long after that, and the rights of an administrator depend on no revision.
+    pub(super) async fn refreshed(&self, requester: &Requester) -> Result<Requester, Unidentified> {
+        let user = match &requester.user {
+            Some(user) if self.is_stale(requester) => {
+                self.identify(&user.credentials, &requester.client).await?
+            }
+            user => user.clone(),
+        };
+        Ok(Requester { user, ..requester.clone() })
+    }
+
+    /// Returns whether users or roles have changed since a requester was identified.
+    pub(super) fn is_stale(&self, requester: &Requester) -> bool {
+        requester.user.as_ref().is_some_and(|user| user.revision < self.handle.auth_stamp())
     }
 
     /// Returns whether a signed token is older than the last change of users or roles. Repeating the
     /// request would not help then.
     pub(super) fn is_outdated(&self, credentials: &Credentials, requester: &Requester) -> bool {
         matches!((credentials, &*self.tokens), (Credentials::Token(_), Tokens::Jwt(_)))
-            && requester.user.as_ref().is_some_and(|it| it.revision < self.handle.auth_stamp())
+            && self.is_stale(requester)
     }
 
     /// Returns the user of a simple token: secret letters, a dot, and the index of the log entry
     /// that granted it.
-    async fn user_of(&self, token: &str) -> Result<User, Unidentified> {
+    async fn user_of(&self, token: &str) -> Result<(Arc<str>, u64), Unidentified> {
         let (secret, index) = token.rsplit_once('.').ok_or(Unidentified::InvalidToken)?;
         let is_decimal = !index.is_empty() && index.bytes().all(|byte| byte.is_ascii_digit());
         let index = index.parse().ok().filter(|_| is_decimal).ok_or(Unidentified::InvalidToken)?;
         let user = self.handle.token_user(&hash(secret), index).await?;
-        let (name, revision) = user.ok_or(Unidentified::InvalidToken)?;
-        Ok(User { name, revision })
+        user.ok_or(Unidentified::InvalidToken)
     }
 
     /// Checks a password and returns a new token. The password is checked against the state after

@@ -4,6 +4,9 @@
 //! connection, of its user at its address, of its address, and of a processor. So many passwords
 //! from one source delay another source by only one of them. After a wrong password the turn of that
 //! user at that address stays taken for a moment. That slows guessing, and locks no account.
+//!
+//! Recent verdicts are remembered. So clients that repeat an outdated password take no turns from
+//! those that have the new one.
 
 use std::{
     fmt,
@@ -17,8 +20,10 @@ use aws_lc_rs::hmac;
 use bytes::Bytes;
 use quick_cache::sync::Cache;
 use tokio::{
+    runtime,
     sync::{Mutex, OwnedMutexGuard, Semaphore},
     task::spawn_blocking,
+    time::sleep,
 };
 
 use crate::api::{budget::Client, registry::Registry};
@@ -50,19 +55,43 @@ struct HasherState {
     /// Random key of the fingerprints below. Whoever reads the memory of this process still has to
     /// guess passwords, and needs this key for it.
     key: hmac::Key,
-    /// Passwords that were right, by their fingerprints. curl sends the password with every
-    /// request. They count only at the address that has sent them, because a quick answer would
-    /// otherwise confirm a guess that has waited for no turn.
-    right: Cache<Fingerprint, Right>,
-    /// Time for which a right password is remembered.
+    /// Verdicts by the fingerprints of their passwords; curl sends the password with every request.
+    /// They count only at the address that has sent them.
+    verdicts: Cache<Fingerprint, Verdict>,
+    /// Time of the last new password for a user from an address. For a moment after it even a right
+    /// one waits for its turn, because a quick answer would confirm a guess that has waited for none.
+    last_guesses: Cache<Fingerprint, Instant>,
+    /// Time for which a verdict is remembered.
     ttl: Duration,
 }
 
 #[derive(Clone)]
-struct Right {
-    /// Stored hash that the password belongs to.
-    hash: Bytes,
+struct Verdict {
+    is_right: bool,
+    /// Stored hash that the password was compared with.
+    hash: Option<Bytes>,
     until: Instant,
+}
+
+/// Turn of a user at an address. Unless its password was right, it stays taken for a moment, also
+/// when its client has left.
+struct UserTurn(Option<OwnedMutexGuard<()>>);
+
+impl UserTurn {
+    fn release(mut self) {
+        self.0 = None;
+    }
+}
+
+impl Drop for UserTurn {
+    fn drop(&mut self) {
+        if let (Some(turn), Ok(runtime)) = (self.0.take(), runtime::Handle::try_current()) {
+            runtime.spawn(async move {
+                sleep(PAUSE_AFTER_WRONG).await;
+                drop(turn);
+            });
+        }
+    }
 }
 
 impl fmt::Debug for Passwords {
@@ -89,7 +118,8 @@ impl Passwords {
             user_turns: Registry::default(),
             decoy: OnceLock::new(),
             key: hmac::Key::new(hmac::HMAC_SHA256, &rand::random::<[u8; 32]>()),
-            right: Cache::new(MAX_REMEMBERED),
+            verdicts: Cache::new(MAX_REMEMBERED),
+            last_guesses: Cache::new(MAX_REMEMBERED),
             ttl,
         }))
     }
@@ -119,32 +149,48 @@ impl Passwords {
         password: &str,
         stored: Option<Bytes>,
     ) -> bool {
-        let stored = stored.filter(|_| !password.is_empty() || mutant!(EmptyPasswordLogsIn));
+        // bcrypt repeats a password with its final NUL, so NULs alone are the empty password too.
+        let is_empty = password.bytes().all(|byte| byte == 0);
+        let stored = stored.filter(|_| !is_empty || mutant!(EmptyPasswordLogsIn));
         let fingerprint = self.fingerprint(client, user, password);
-        if self.is_remembered(&fingerprint, stored.as_ref()) {
-            return true;
+        let source = self.fingerprint(client, user, "");
+        match self.verdict(&fingerprint, &stored) {
+            Some(true) if !self.is_guessed_at(&source) => return true,
+            Some(_) => {}
+            None => self.0.last_guesses.insert(source, Instant::now()),
         }
         // Boxed, so that it does not enlarge the future of every request.
         Box::pin(async {
-            let _connection_turn = client.password_turn().lock_owned().await;
-            let user_turn =
-                self.0.user_turns.get(self.fingerprint(client, user, ""), Mutex::default);
-            let user_turn = user_turn.lock_owned().await;
-            // A request before this one may have had the same password.
-            if self.is_remembered(&fingerprint, stored.as_ref()) {
-                return true;
+            if self.verdict(&fingerprint, &stored) != Some(false) {
+                let _connection_turn = client.password_turn().lock_owned().await;
+                let user_turn = self.0.user_turns.get(source, Mutex::default).lock_owned().await;
+                // A request before this one may have had the same password.
+                match self.verdict(&fingerprint, &stored) {
+                    Some(true) => return true,
+                    Some(false) => {}
+                    None => {
+                        let turn = UserTurn(Some(user_turn));
+                        let shared = Arc::clone(&self.0);
+                        let password = password.to_owned();
+                        let verify = move || shared.verify(&password, stored, fingerprint, turn);
+                        return self.run(client, verify).await.unwrap_or(false);
+                    }
+                }
             }
-            let shared = Arc::clone(&self.0);
-            let password = password.to_owned();
-            let verify = move || shared.verify(&password, stored, fingerprint, user_turn);
-            self.run(client, verify).await.unwrap_or(false)
+            sleep(PAUSE_AFTER_WRONG).await;
+            false
         })
         .await
     }
 
-    fn is_remembered(&self, fingerprint: &Fingerprint, stored: Option<&Bytes>) -> bool {
-        let right = self.0.right.get(fingerprint);
-        right.is_some_and(|right| Some(&right.hash) == stored && right.until > Instant::now())
+    /// Returns whether a password was right, if it was lately compared with this hash.
+    fn verdict(&self, fingerprint: &Fingerprint, stored: &Option<Bytes>) -> Option<bool> {
+        let verdict = self.0.verdicts.get(fingerprint)?;
+        (verdict.hash == *stored && verdict.until > Instant::now()).then_some(verdict.is_right)
+    }
+
+    fn is_guessed_at(&self, source: &Fingerprint) -> bool {
+        self.0.last_guesses.get(source).is_some_and(|at| at.elapsed() < PAUSE_AFTER_WRONG)
     }
 
     fn fingerprint(&self, client: &Client, user: &str, password: &str) -> Fingerprint {
@@ -180,34 +226,31 @@ impl Passwords {
 }
 
 impl HasherState {
-    /// Compares a password with a hash. Remembers a right one, and keeps the turn after a wrong one.
+    /// Compares a password with a hash, and remembers the verdict.
     fn verify(
         &self,
         password: &str,
         stored: Option<Bytes>,
         fingerprint: Fingerprint,
-        user_turn: OwnedMutexGuard<()>,
+        user_turn: UserTurn,
     ) -> bool {
         let hash = match &stored {
             Some(hash) => std::str::from_utf8(hash).unwrap_or_default(),
             None => self.decoy.get_or_init(|| bcrypt::hash("", self.cost).unwrap_or_default()),
         };
-        let fits = bcrypt::verify(password, hash).unwrap_or(false);
-        let Some(hash) = stored.filter(|_| fits) else {
-            tokio::spawn(async move {
-                tokio::time::sleep(PAUSE_AFTER_WRONG).await;
-                drop(user_turn);
-            });
-            return false;
-        };
-        self.right.insert(fingerprint, Right { hash, until: Instant::now() + self.ttl });
-        true
+        let is_right = bcrypt::verify(password, hash).unwrap_or(false) && stored.is_some();
+        let until = Instant::now() + self.ttl;
+        self.verdicts.insert(fingerprint, Verdict { is_right, hash: stored, until });
+        if is_right {
+            user_turn.release();
+        }
+        is_right
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use futures_util::{StreamExt as _, stream::FuturesUnordered};
+    use futures_util::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
 
     use super::*;
     use crate::api::{Limits, budget::Budget};
@@ -229,7 +272,7 @@ mod tests {
         assert!(!passwords.check(&client, "ann", "other", secret.clone()).await);
         let is_remembered = |host, password| {
             let fingerprint = passwords.fingerprint(&client_at(host), "ann", password);
-            passwords.is_remembered(&fingerprint, secret.as_ref())
+            passwords.verdict(&fingerprint, &secret) == Some(true)
         };
         assert!(is_remembered(1, "secret"));
         assert!(!is_remembered(1, "other") && !is_remembered(2, "secret"));
@@ -272,6 +315,32 @@ mod tests {
             let before = checks.take_while(|is_right| std::future::ready(!is_right)).count().await;
             assert!(before < 10, "{before} wrong passwords came first");
         }
+    }
+
+    #[tokio::test]
+    async fn repetitions_of_an_outdated_password_do_not_delay_the_new_one() {
+        let passwords = Passwords::new(4, Duration::from_secs(300));
+        let secret = stored(&passwords, "new").await;
+        let check =
+            async |password| passwords.check(&client_at(1), "ann", password, secret.clone()).await;
+        assert!(!check("outdated").await);
+        let checks = ["outdated"; 100].into_iter().chain(["new"]).map(check);
+        let checks = FuturesUnordered::from_iter(checks);
+        assert_eq!(checks.filter(|is_right| std::future::ready(*is_right)).count().await, 1);
+        let turn = passwords.fingerprint(&client_at(1), "ann", "");
+        assert!(passwords.0.user_turns.get(turn, Mutex::default).try_lock().is_ok(), "no queue");
+    }
+
+    #[tokio::test]
+    async fn a_quick_answer_does_not_confirm_a_guess() {
+        let passwords = Passwords::new(4, Duration::from_secs(300));
+        let secret = stored(&passwords, "secret").await;
+        let check =
+            async |password| passwords.check(&client_at(1), "ann", password, secret.clone()).await;
+        assert!(check("secret").await);
+        let begun = Instant::now();
+        let _mostly_abandoned = check("wrong").now_or_never();
+        assert!(check("secret").await && begun.elapsed() >= PAUSE_AFTER_WRONG);
     }
 
     #[tokio::test]

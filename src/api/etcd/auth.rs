@@ -60,7 +60,13 @@ impl Etcd {
     /// Commands that members also issue themselves need this: they are applied without a user.
     pub(super) async fn confirm_admin(&self) -> Result<(), Status> {
         self.catch_up().await?;
-        self.check_admin()
+        self.refreshed().await?.check_admin()
+    }
+
+    /// Returns the same services, acting for the user that the credentials name now.
+    pub(super) async fn refreshed(&self) -> Result<Self, Status> {
+        let refreshed = self.shared.identities.refreshed(&self.requester).await;
+        Ok(self.acting_for(refreshed.map_err(|why| self.unidentified(why))?))
     }
 
     /// Identifies the user of a stream, and runs `check` for one of its messages. Logs a denial.
@@ -92,7 +98,7 @@ impl Etcd {
     /// Executes a change for the user of this call.
     async fn change_auth(&self, change: Change) -> Result<Option<ResponseHeader>, Status> {
         let op = Op::ChangeAuth(ChangeAuth { change: Some(change) });
-        let (_, revision) = self.submit(op).await?;
+        let (_, revision) = self.refreshed().await?.submit(op).await?;
         Ok(Some(self.header(revision)))
     }
 
@@ -118,7 +124,7 @@ impl Etcd {
     ) -> Result<std::sync::Arc<Users>, Status> {
         self.catch_up().await?;
         let users = self.handle().auth();
-        let caller = self.requester.caller();
+        let caller = self.refreshed().await?.requester.caller();
         match users.check_admin(caller.as_ref()) {
             Err(Refused::PermissionDenied)
                 if self.requester.name().is_some_and(|name| is_own(&users, name)) => {}

@@ -83,14 +83,20 @@ impl Calls {
         self.etcd.handle().auth_stamp() != 0
     }
 
+    /// Returns the check of the rights on which a lasting call relies.
+    pub(in crate::api) fn recheck(&self, method: Method, admission: &Admission) -> Recheck {
+        Recheck::new(self.etcd.shared.identities.clone(), admission, method.needs == Needs::Admin)
+    }
+
     /// Answers one call.
-    pub(in crate::api) async fn answer(&self, method: Method, request: Request) -> Response {
+    pub(in crate::api) async fn answer(&self, method: Method, mut request: Request) -> Response {
         let Some(meter) = self.meters.start(method) else {
             return refusal(Status::unimplemented(format!(
                 "unknown method {:.200}",
                 request.uri().path()
             )));
         };
+        Admission::refresh(request.extensions_mut(), &self.etcd.shared.identities).await;
         // The sender is unknown through no fault of its own, so it gets no other answer.
         if let Some(Unidentified::Rejected(why)) = &Admission::of(request.extensions()).failure
             && method.needs != Needs::Nothing
@@ -136,8 +142,7 @@ impl Calls {
         let response = if method.needs == Needs::Nothing || method.path == watch::PATH {
             self.serve(method, request, counters).await
         } else {
-            let identities = self.etcd.shared.identities.clone();
-            let mut recheck = Recheck::new(identities, &admission, method.needs == Needs::Admin);
+            let mut recheck = self.recheck(method, &admission);
             let requester = recheck.requester().clone();
             request.extensions_mut().insert(Admission { requester, ..admission });
             match recheck.during(self.serve(method, request, counters)).await {

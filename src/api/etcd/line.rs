@@ -187,8 +187,8 @@ impl Etcd {
     /// Releases what a call has taken. Retries if that fails.
     pub(super) async fn leave(&self, taken: Taken<'_>) {
         for attempt in 1..=LEAVE_TRIES {
-            // Users may have changed while the call waited. Its place must not outlive it.
-            let etcd = self.acting_for(self.requester.renewed(self.handle()));
+            // The user may have lost its rights while the call waited. Its place must not outlive it.
+            let etcd = self.acting_for(self.requester.for_cleanup(self.handle()));
             let left = match taken {
                 // Deletes only this creation of the key, which may have been created again since.
                 Taken::QueueEntry(place) => {

@@ -180,7 +180,7 @@ impl Maintenance for Etcd {
         &self,
         request: Request<MoveLeaderRequest>,
     ) -> Result<Response<MoveLeaderResponse>, Status> {
-        self.for_request(&request).check_admin()?;
+        self.for_request(&request).refreshed().await?.check_admin()?;
         let target = request.into_inner().target_id;
         let leadership = self.handle().leadership();
         if leadership.leader_id != leadership.member_id {

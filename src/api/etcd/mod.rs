@@ -140,6 +140,9 @@ impl Etcd {
     fn lapsed(&self, lapse: Lapse) -> Status {
         match lapse {
             Lapse::Unidentified(why) => self.unidentified(why),
+            // Clients that have a password get no token while users are off. After this code they log
+            // in and resume their watches; after any other they give up.
+            Lapse::Refused(Refused::UserEmpty) => Status::unavailable(Error::UserEmpty.text()),
             Lapse::Refused(refused) => self.refused(refused),
         }
     }

@@ -42,6 +42,7 @@ use crate::{
     api::{
         admission::Admission,
         budget::{Exhausted, Reservation, Resource},
+        etcd::Method,
     },
     net::upgrade::Takeover,
 };
@@ -202,11 +203,13 @@ async fn answer<S: Sink<Message> + Unpin>(
     outgoing: &mut S,
 ) -> Result<(), S::Error> {
     let mut pings = interval(PING_INTERVAL);
-    let first = loop {
+    let mut recheck = gateway.calls.recheck(Method::at(route.method), &admission);
+    let mut arrival = pin!(recheck.during(async { (asked.recv().await, asked) }));
+    let (first, asked) = loop {
         tokio::select! {
-            first = asked.recv() => match first {
-                Some(first) => break first,
-                None => return Ok(()),
+            arrived = &mut arrival => match arrived {
+                Ok((Some(first), asked)) => break (first, asked),
+                Ok((None, _)) | Err(_) => return Ok(()),
             },
             _ = pings.tick() => outgoing.send(Message::Ping(Bytes::new())).await?,
         }

@@ -154,8 +154,8 @@ impl Api {
     /// the request arrived, a member that was behind may not have known of any users.
     async fn confirm_admin(&self) -> Result<(), Refusal> {
         self.handle.catch_up().await?;
-        let view = self.handle.examine()?;
-        Ok(view.auth().get().check_admin(self.requester.caller().as_ref())?)
+        let caller = self.identities.refreshed(&self.requester).await?.caller();
+        Ok(self.handle.examine()?.auth().get().check_admin(caller.as_ref())?)
     }
 
     /// Submits a command that members also issue themselves, so that it is applied without a user.
@@ -294,12 +294,11 @@ pub(super) fn answer(
     state: &Arc<HttpState>,
     request: Request,
 ) -> impl Future<Output = Routed> + Send {
-    let (head, body) = request.into_parts();
-    let api = Api::for_request(state, &head);
+    let (mut head, body) = request.into_parts();
     async move {
-        let api = &api;
-        // While users are off, nobody is a stranger and nobody has a name.
-        let is_open = !api.requester.client().is_stranger() && api.requester.name().is_none();
+        Admission::refresh(&mut head.extensions, &state.identities).await;
+        let api = &Api::for_request(state, &head);
+        let is_open = api.requester.client().needs_no_user();
         let (route, answer) = match Target::parse(head.uri.path()) {
             _ if api.is_etcd && pages::is_reserved(head.uri.path()) => {
                 ("none", Box::pin(pages::answer_reserved(api, &head)).await)
