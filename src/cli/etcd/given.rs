@@ -224,10 +224,11 @@ impl Given {
                 continue;
             }
             let name = rest.to_ascii_lowercase().replace('_', "-");
-            let is_setting = !matches!(name.as_str(), "help" | "h")
-                && !rest.contains(|c: char| c.is_ascii_lowercase() || c == '-')
-                // Kubernetes sets ETCD_METRICS_PORT for a service named etcd-metrics.
-                && !(name.ends_with("-port") && value.contains("://"));
+            let is_help = matches!(name.as_str(), "help" | "h");
+            let is_misspelled = rest.contains(|c: char| c.is_ascii_lowercase() || c == '-');
+            // Kubernetes sets ETCD_METRICS_PORT for a service named etcd-metrics.
+            let is_service_link = name.ends_with("-port") && value.contains("://");
+            let is_setting = !(is_help || is_misspelled || is_service_link);
             let is_typed = typed.contains(present_name(&name));
             match meaning(&name).filter(|_| is_setting) {
                 Some(Meaning::Flag(_)) if is_typed => {
