@@ -65,12 +65,14 @@ pub fn bytes(dice: &mut Dice) -> Vec<u8> {
 /// Decodes the request of an input.
 pub fn shot(input: &[u8]) -> Shot {
     let (place, credentials) = input.split_first().unwrap_or((&0, &[]));
+    // A right password waits behind the guesses from its address, for longer than an input lasts.
+    let port = if credentials == right().as_bytes() { Port::ClientApart } else { Port::Client };
     let plain = |line: &str, body: &str| {
         let length = body.len();
         let head = format!("{line} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {length}\r\n");
         let bytes =
             [head.as_bytes(), b"Authorization: ", credentials, b"\r\n\r\n", body.as_bytes()];
-        Shot::Raw { port: Port::Client, bytes: bytes.concat() }
+        Shot::Raw { port, bytes: bytes.concat() }
     };
     let name = match place % 4 {
         0 => return plain("GET /x", ""),

@@ -98,6 +98,8 @@ enum Shot {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Port {
     Client,
+    /// The client port, called from an address of its own.
+    ClientApart,
     Peer,
 }
 

@@ -1,7 +1,7 @@
 //! Sends requests and classifies the responses.
 
 use std::{
-    net::SocketAddr,
+    net::{Ipv4Addr, SocketAddr},
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering},
@@ -18,7 +18,7 @@ use metastore_proof::{Failure, Result, report::During};
 use socket2::SockRef;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
-    net::TcpStream,
+    net::{TcpSocket, TcpStream},
     sync::Mutex,
     time::{Instant, timeout, timeout_at},
 };
@@ -89,8 +89,9 @@ impl Sender {
     pub async fn send(&self, shot: Shot) -> Result<Verdict> {
         match shot {
             Shot::Raw { port, bytes } => {
-                let address = if port == Port::Client { self.client } else { self.peer };
-                raw(address, &bytes, self.waits).await
+                let address = if port == Port::Peer { self.peer } else { self.client };
+                let source = (port == Port::ClientApart).then_some(APART);
+                raw(connect(address, source).await?, &bytes, self.waits).await
             }
             Shot::Call { path, headers, body, may_last } => {
                 let called = self.call(&path, &headers, body).await?;
@@ -147,7 +148,7 @@ impl Sender {
         if let Some(requests) = lane.as_ref() {
             return Ok(requests.clone());
         }
-        let socket = connect(self.client).await?;
+        let socket = connect(self.client, None).await?;
         let made = timeout(CONNECT_LIMIT, Builder::new().handshake::<_, Bytes>(socket)).await;
         let made = made.map_err(|_| Failure::failed("HTTP/2 does not begin"))?;
         let (requests, connection) = made.during("begin HTTP/2")?;
@@ -174,8 +175,15 @@ async fn grpc_status(answer: ResponseFuture) -> Option<u16> {
     status(&body.trailers().await.ok()??)
 }
 
-async fn connect(address: SocketAddr) -> Result<TcpStream> {
-    let connected = timeout(CONNECT_LIMIT, TcpStream::connect(address)).await;
+/// Source address of [`Port::ClientApart`].
+const APART: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
+
+async fn connect(address: SocketAddr, source: Option<Ipv4Addr>) -> Result<TcpStream> {
+    let socket = TcpSocket::new_v4().during("make a socket")?;
+    if let Some(source) = source {
+        socket.bind((source, 0).into()).during("bind a socket")?;
+    }
+    let connected = timeout(CONNECT_LIMIT, socket.connect(address)).await;
     let socket = connected.map_err(|_| Failure::failed(format!("{address} does not accept")))?;
     let socket = socket.during(format_args!("connect to {address}"))?;
     socket.set_nodelay(true).during("set up a socket")?;
@@ -187,8 +195,7 @@ async fn connect(address: SocketAddr) -> Result<TcpStream> {
 
 /// Sends bytes on a new connection. Reads until the response is complete, the connection ends, or
 /// no more data arrives.
-async fn raw(address: SocketAddr, bytes: &[u8], waits: Waits) -> Result<Verdict> {
-    let mut socket = connect(address).await?;
+async fn raw(mut socket: TcpStream, bytes: &[u8], waits: Waits) -> Result<Verdict> {
     let (mut reader, mut writer) = socket.split();
     // A member that rejects an input need not read all of it.
     let writing = async { drop(timeout(WRITE_LIMIT, writer.write_all(bytes)).await) };
