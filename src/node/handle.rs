@@ -95,6 +95,8 @@ pub(super) struct Running {
     pub view: Arc<RwLock<Databases>>,
     /// Applied index, as visible in the view.
     pub applied: Arc<Applied>,
+    /// Commit index that the log held at the start. After a crash the state is behind it at first.
+    pub committed_at_start: u64,
     /// Whether all compacted data can be deleted from the disk.
     pub relocated: watch::Receiver<bool>,
     pub watching: WatchStreams,
@@ -191,7 +193,24 @@ impl Handle {
         self.read_until(self.deadline(), Event::ReadKeys).await
     }
 
-    /// Returns this member's own view for a serializable read. It may be stale.
+    /// Returns this member's own view for a serializable read. It may be stale, but it shows all
+    /// entries that this member knew to be committed when it started.
+    ///
+    /// # Errors
+    /// As [`view`](Self::view), and when the replay of those entries takes too long.
+    pub async fn read_stale(&self) -> Result<View<RocksEngine>, Rejected> {
+        let running = self.joined()?;
+        if !running.applied.has(running.committed_at_start) {
+            let replayed = running.applied.reaches(running.committed_at_start);
+            // Boxed, so that it does not enlarge the future of every read.
+            Box::pin(timeout_at(self.deadline(), replayed)).await.map_err(|_| {
+                Rejected::NotApplied("this member is replaying its log; retry".to_owned())
+            })?;
+        }
+        self.view()
+    }
+
+    /// Returns this member's own view at once, even while it replays its log.
     ///
     /// # Errors
     /// When this node does not belong to a cluster yet, or must not serve.

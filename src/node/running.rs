@@ -107,6 +107,7 @@ impl Parts {
             status: raft_task.status.subscribe(),
             view: databases,
             applied,
+            committed_at_start: recovered.hard_state.commit,
             relocated: apply_thread.relocated.subscribe(),
             watching,
             corruption_mark,

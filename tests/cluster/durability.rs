@@ -3,6 +3,7 @@
 use std::{fs, path::Path};
 
 use reqwest::Method;
+use serde_json::json;
 
 use crate::process::{Cluster, Endpoint, eventually, free_port};
 
@@ -20,6 +21,23 @@ async fn single_node_keeps_a_put_across_kill_and_restart() {
     assert_eq!(cluster.http(1).get("empty").await.as_deref(), Some(""));
     assert_eq!(cluster.http(1).get("absent").await, None);
     cluster.assert_same_state().await;
+}
+
+#[tokio::test]
+async fn the_first_stale_read_after_a_crash_sees_the_replayed_log() {
+    let mut cluster = Cluster::start(1).await;
+    // Many small writes, so that the replay lasts longer than the first request.
+    for batch in 0..200 {
+        let put = |n| json!({"put": {"key": format!("{batch}/{n}"), "value": ""}});
+        let txn = json!({"then": Vec::from_iter((0..128).map(put))});
+        cluster.http(1).expect(200, Method::POST, "/-/txn", &txn.to_string()).await;
+    }
+    cluster.http(1).put("last", "value").await;
+    // The commit index is stored with the next entry.
+    cluster.http(1).put("next", "").await;
+    cluster.node_mut(1).kill();
+    cluster.node_mut(1).spawn();
+    cluster.http(1).expect(200, Method::GET, "/last?consistency=stale", "").await;
 }
 
 #[tokio::test]

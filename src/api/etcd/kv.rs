@@ -210,7 +210,7 @@ impl Etcd {
     async fn view_for(&self, request: &RangeRequest) -> Result<View<RocksEngine>, Status> {
         checks::range(request)?;
         if request.serializable {
-            return self.view();
+            return self.read_stale().await;
         }
         let check_voter = || match self.handle().leadership().learner {
             true => Err(Error::NotForLearner),
@@ -257,7 +257,7 @@ impl Etcd {
 
     async fn read_txn(&self, request: TxnRequest) -> Result<Response, Status> {
         let view =
-            if checks::is_serializable(&request) { self.view()? } else { self.read_keys().await? };
+            if checks::is_serializable(&request) { self.read_stale().await? } else { self.read_keys().await? };
         let max_bytes = self.max_buffered_bytes();
         let asked = Arc::new((view, request));
         let mut memory = None;

@@ -259,6 +259,11 @@ impl Etcd {
         if is_stopping { Error::Stopped.into() } else { Error::NoLeader.into() }
     }
 
+    /// Returns a view for a serializable read.
+    async fn read_stale(&self) -> Result<View<RocksEngine>, Status> {
+        self.handle().read_stale().await.map_err(|rejected| self.rejected(rejected))
+    }
+
     /// Returns a view of this member's own state, which may be stale.
     fn view(&self) -> Result<View<RocksEngine>, Status> {
         self.handle().view().map_err(|rejected| self.rejected(rejected))

@@ -118,7 +118,7 @@ impl Etcd {
                 warn!(self.shared.logger,
                     "taking the snapshot from this member's own state, which may be stale";
                     "cause" => %rejected);
-                self.view()?
+                self.read_stale().await?
             }
         };
         self.check_admin()?;

@@ -71,7 +71,7 @@ pub(super) async fn get(api: &Api, key: Bytes, head: &Parts) -> Result<Response,
     let conditions = Conditions::parse(&head.headers)?;
     let view = match consistency {
         Consistency::Linearizable => api.handle.read_keys().await?,
-        Consistency::Stale => api.handle.view()?,
+        Consistency::Stale => api.handle.read_stale().await?,
     };
     let reading = api.may_read(&view, &key, b"")?;
     let (record, memory) = read(api, &view, &key, revision).await?;

@@ -167,7 +167,7 @@ pub(super) async fn answer(
     let slot = api.reads().stream_slot().await;
     let view = match listing.consistency {
         Consistency::Linearizable => api.handle.read_keys().await?,
-        Consistency::Stale => api.handle.view()?,
+        Consistency::Stale => api.handle.read_stale().await?,
     };
     let (first, range_end) = prefix_range(&listing.prefix);
     let reading = api.may_read(&view, &first, &range_end)?;
