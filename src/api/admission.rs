@@ -2,7 +2,7 @@
 
 use std::{pin::pin, task::Poll, time::Duration};
 
-use axum::http::Extensions;
+use axum::{extract::Request, http::Extensions};
 use futures_util::poll;
 use tokio::time::{Instant, timeout};
 
@@ -19,6 +19,28 @@ use crate::{
     node::Enforcement,
 };
 
+/// Memory of one header besides its name and its value, as HTTP/2 counts it (RFC 9113, 6.5.2).
+const HEADER_OVERHEAD_BYTES: usize = 32;
+
+/// Facts about a request that are known before its sender is.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Arrival {
+    origin: Option<Origin>,
+    /// Size of the target and the headers.
+    head_bytes: usize,
+}
+
+impl Arrival {
+    pub(super) fn of(request: &Request) -> Self {
+        let target = request.uri().path_and_query().map_or(0, |target| target.as_str().len());
+        let headers = request.headers().iter();
+        let sizes =
+            headers.map(|(name, value)| name.as_str().len() + value.len() + HEADER_OVERHEAD_BYTES);
+        let origin = request.extensions().get().copied();
+        Self { origin, head_bytes: target + sizes.sum::<usize>() }
+    }
+}
+
 /// Sender of a request. Every request has this in its extensions once it reaches a protocol.
 #[derive(Debug, Clone)]
 pub(super) struct Admission {
@@ -29,6 +51,8 @@ pub(super) struct Admission {
     pub failure: Option<Unidentified>,
     /// Time at which the request of a stranger ends.
     pub deadline: Option<Instant>,
+    /// Size of the request's target and headers.
+    pub head_bytes: usize,
 }
 
 impl Admission {
@@ -92,38 +116,40 @@ impl Reception {
         &self,
         credentials: Credentials,
         subject: Subject,
-        origin: Option<Origin>,
+        arrival: Arrival,
         connection: &RequestCount,
     ) -> Admission {
         let identified = match self.identities.handle().enforcement() {
             Enforcement::Off => Ok(None),
             Enforcement::Unknown if subject == Subject::Member => {
-                return self.stranger(origin, connection);
+                return self.stranger(arrival, connection);
             }
             // Boxed, so that it does not enlarge the future of every request.
-            _ => Box::pin(self.identify(&credentials, origin, connection)).await,
+            _ => Box::pin(self.identify(&credentials, arrival, connection)).await,
         };
         match identified {
             Ok(user) if user.is_some() || self.is_open() => {
                 let name = user.as_ref().map(|user| &user.name);
-                let client = self.budget.client(name, origin, connection);
+                let client = self.budget.client(name, arrival.origin, connection);
                 let requester = Requester::new(user, client);
-                Admission { requester, credentials, failure: None, deadline: None }
+                let head_bytes = arrival.head_bytes;
+                Admission { requester, credentials, failure: None, deadline: None, head_bytes }
             }
             anonymous => {
                 let failure = anonymous.err();
-                Admission { credentials, failure, ..self.stranger(origin, connection) }
+                Admission { credentials, failure, ..self.stranger(arrival, connection) }
             }
         }
     }
 
     /// Admits a request without looking at its credentials.
-    pub(super) fn stranger(&self, origin: Option<Origin>, connection: &RequestCount) -> Admission {
+    pub(super) fn stranger(&self, arrival: Arrival, connection: &RequestCount) -> Admission {
         Admission {
-            requester: Requester::new(None, self.budget.stranger(origin, connection)),
+            requester: Requester::new(None, self.budget.stranger(arrival.origin, connection)),
             credentials: Credentials::None,
             failure: None,
             deadline: Some(Instant::now() + self.stranger_timeout),
+            head_bytes: arrival.head_bytes,
         }
     }
 
@@ -136,10 +162,10 @@ impl Reception {
     async fn identify(
         &self,
         credentials: &Credentials,
-        origin: Option<Origin>,
+        arrival: Arrival,
         connection: &RequestCount,
     ) -> Result<Option<User>, Unidentified> {
-        let stranger = self.budget.stranger(origin, connection);
+        let stranger = self.budget.stranger(arrival.origin, connection);
         let mut identifying = pin!(self.identities.identify(credentials, &stranger));
         if let Poll::Ready(identified) = poll!(&mut identifying) {
             return identified;
@@ -148,7 +174,8 @@ impl Reception {
             let why = "too many requests wait to be identified; retry in a moment";
             Rejected::Overloaded(why.to_owned())
         };
-        let place = Permit::take(Kind::Ordinary, &stranger, connection, &self.metrics);
+        let waiting = self.stranger(arrival, connection);
+        let place = Permit::take(Kind::Ordinary, &waiting, connection, &self.metrics);
         let _place = place.ok_or_else(crowded)?;
         timeout(self.stranger_timeout, identifying).await.map_err(|_| crowded())?
     }
@@ -156,19 +183,16 @@ impl Reception {
 
 #[cfg(test)]
 impl Admission {
-    /// Returns a request that this client has sent while users are off.
-    pub(super) fn request(
-        client: &Client,
-        mut request: axum::extract::Request,
-    ) -> axum::extract::Request {
+    /// Returns the admission of a client while users are off.
+    pub(super) fn open(client: &Client) -> Self {
         let requester = Requester::new(None, client.clone());
         let credentials = Credentials::None;
-        request.extensions_mut().insert(Self {
-            requester,
-            credentials,
-            failure: None,
-            deadline: None,
-        });
+        Self { requester, credentials, failure: None, deadline: None, head_bytes: 0 }
+    }
+
+    /// Returns a request that this client has sent while users are off.
+    pub(super) fn request(client: &Client, mut request: Request) -> Request {
+        request.extensions_mut().insert(Self::open(client));
         request
     }
 }

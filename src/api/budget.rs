@@ -62,6 +62,8 @@ pub(super) enum Resource {
     LastingRequests,
     /// Waits for a lock or an election, which outlast their request until they have cleaned up.
     LockWaits,
+    /// Targets and headers, beyond what the place of their request covers.
+    HeadBytes,
     HttpBodyBytes,
     GrpcBodyBytes,
     WatchStreams,
@@ -78,7 +80,7 @@ impl Resource {
             Self::Requests | Self::QueuedRequests => limits.max_in_flight,
             Self::OperatorRequests => OPERATOR_PLACES,
             Self::LastingRequests | Self::LockWaits => limits.max_lasting,
-            Self::HttpBodyBytes | Self::GrpcBodyBytes => limits.body_memory_bytes,
+            Self::HeadBytes | Self::HttpBodyBytes | Self::GrpcBodyBytes => limits.body_memory_bytes,
             // The node has one limit for all streams, so it must have room for the strangers'.
             Self::WatchStreams => MAX_WATCH_STREAMS - STRANGER_STREAMS,
             Self::Watches => WatchOptions::default().total_watches,
@@ -96,7 +98,7 @@ impl Resource {
                 STRANGER_STREAMS
             }
             // One request of the maximum size must fit, also in Base64.
-            Self::HttpBodyBytes | Self::GrpcBodyBytes | Self::WatchKeyBytes => {
+            Self::HeadBytes | Self::HttpBodyBytes | Self::GrpcBodyBytes | Self::WatchKeyBytes => {
                 let largest = usize::try_from(limits.max_request_bytes).unwrap_or(usize::MAX);
                 STRANGER_BODY_BYTES.max(largest.saturating_mul(2)).min(limits.body_memory_bytes)
             }
@@ -178,6 +180,7 @@ impl Budget {
         if let Some(client) = last.as_ref().filter(|client| client.0.owner == owner) {
             return client.clone();
         }
+        connection.mark_identified();
         last.insert(self.new_client(owner, origin, Arc::clone(&clients.usage))).clone()
     }
 

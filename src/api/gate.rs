@@ -33,7 +33,7 @@ use tonic::Status;
 use super::{
     Routed, STRANGER_TOO_LONG,
     admission::Admission,
-    budget::{Client, Reservation, Resource},
+    budget::{Reservation, Resource},
     classify::{Kind, Plain},
     etcd, gateway,
     http::Refusal,
@@ -54,6 +54,10 @@ const SHARE: usize = 16;
 /// Number of queued requests, beyond the shares of their connections, that are processed at once.
 /// It is high enough to fill every batch of the log.
 const TURNS: usize = 2_048;
+
+/// Bytes of a request's target and headers that its slot covers. Only the rest counts as memory, so
+/// that usual requests touch no further counter.
+const SMALL_HEAD_BYTES: usize = 4 << 10;
 
 /// Time after its deadline in which a stranger can still receive the reason for the end.
 const LAST_WORDS: Duration = Duration::from_secs(2);
@@ -113,7 +117,7 @@ impl Gate {
         let started = Instant::now();
         let admission = Admission::of(request.extensions());
         let deadline = admission.deadline;
-        let place = Permit::take(kind, admission.client(), own, &self.metrics);
+        let place = Permit::take(kind, admission, own, &self.metrics);
         let answer = |request| {
             let late = || etcd::refusal(Status::deadline_exceeded(STRANGER_TOO_LONG));
             within(deadline, answer(request), late)
@@ -132,7 +136,7 @@ impl Gate {
         };
         let code = etcd::code_label(response.headers());
         self.metrics.observe_grpc(path, code, started.elapsed());
-        (response, place.map(|place| place.until(deadline)))
+        (response, place)
     }
 
     /// Answers a plain (non-gRPC) request as [`Gate::pass_call`] answers a call.
@@ -146,7 +150,7 @@ impl Gate {
         let started = Instant::now();
         let admission = Admission::of(request.extensions());
         let deadline = admission.deadline;
-        let place = Permit::take(plain.kind, admission.client(), own, &self.metrics);
+        let place = Permit::take(plain.kind, admission, own, &self.metrics);
         let late = move || match plain.is_for_gateway {
             true => (gateway::failed(&Status::deadline_exceeded(STRANGER_TOO_LONG)), "none"),
             false => (Refusal::unauthenticated(STRANGER_TOO_LONG).into_response(), "none"),
@@ -178,7 +182,6 @@ impl Gate {
             response.status().as_u16(),
             started.elapsed(),
         );
-        let place = place.map(|place| place.until(deadline));
         (if plain.is_head { without_body(response) } else { response }, place)
     }
 }
@@ -196,6 +199,8 @@ fn within<'a, T: 'a>(
 /// Slot of a request. Dropping it frees the slot, also when the client has disconnected.
 pub struct Permit {
     _place: Reservation,
+    /// Memory of the target and the headers, if they are large.
+    _head: Option<Reservation>,
     /// Present for a stranger, whose request must not keep the connections of users out.
     _expendable: Option<Expendable>,
     /// Number of requests in flight on the same connection.
@@ -212,10 +217,16 @@ impl Permit {
     /// Takes a slot for a request. Returns `None` when the client has all that it may have.
     pub(super) fn take(
         kind: Kind,
-        client: &Client,
+        admission: &Admission,
         connection: &RequestCount,
         metrics: &Metrics,
     ) -> Option<Self> {
+        let client = admission.client();
+        let large_head = admission.head_bytes.saturating_sub(SMALL_HEAD_BYTES);
+        let _head = match large_head {
+            0 => None,
+            bytes => Some(client.reserve(Resource::HeadBytes, bytes).ok()?),
+        };
         // Strangers have too few places to need a queue.
         let has_share = kind == Kind::Ordinary && !client.is_stranger();
         let waits = has_share && connection.in_flight.load(Ordering::Relaxed) >= SHARE;
@@ -235,18 +246,14 @@ impl Permit {
         metrics.http_requests_in_flight.inc();
         Some(Self {
             _place,
+            _head,
             _expendable: client.is_stranger().then(|| connection.expendable()),
             own,
             waits,
             may_rest: kind == Kind::Lasting { tells: true } && !client.is_stranger(),
-            deadline: None,
+            deadline: admission.deadline.map(|deadline| deadline + LAST_WORDS),
             metrics: metrics.clone(),
         })
-    }
-
-    fn until(mut self, deadline: Option<Instant>) -> Self {
-        self.deadline = deadline.map(|deadline| deadline + LAST_WORDS);
-        self
     }
 }
 

@@ -40,7 +40,7 @@ use slog::Logger;
 
 use crate::{
     api::{
-        admission::{Reception, Subject},
+        admission::{Arrival, Reception, Subject},
         auth::{Credentials, Identities, Requester},
         budget::Budget,
         classify::{Plain, kind_of_call},
@@ -222,7 +222,7 @@ impl Service for Monitoring {
         tally: &RequestCount,
     ) -> (Response, Option<Permit>) {
         let Self(Api { access, gate, protocols }) = self;
-        let admission = protocols.reception.stranger(request.extensions().get().copied(), tally);
+        let admission = protocols.reception.stranger(Arrival::of(&request), tally);
         request.extensions_mut().insert(admission);
         let refused = access.check(&request).err();
         let plain = Plain::of(&request);
@@ -247,12 +247,13 @@ impl Service for Api {
         tally: &RequestCount,
     ) -> (Response, Option<Permit>) {
         let Self { access, gate, protocols } = self;
-        let origin = request.extensions().get().copied();
+        let arrival = Arrival::of(&request);
         // Boxed, so that the large future of one protocol is not moved around with requests to the
         // others.
         if let Some(method) = etcd::Method::of(&request) {
             let credentials = Credentials::of_call(request.headers(), request.extensions());
-            let admission = protocols.reception.admit(credentials, method.subject(), origin, tally);
+            let admission =
+                protocols.reception.admit(credentials, method.subject(), arrival, tally);
             request.extensions_mut().insert(admission.await);
             let answer = |request| -> BoxFuture<'_, Response> {
                 Box::pin(protocols.etcd.answer(method, request))
@@ -273,7 +274,7 @@ impl Service for Api {
             None if plain.is_for_gateway => gateway::credentials(&request),
             None => http::credentials(&protocols.http, &request),
         };
-        let admission = protocols.reception.admit(credentials, subject, origin, tally);
+        let admission = protocols.reception.admit(credentials, subject, arrival, tally);
         request.extensions_mut().insert(admission.await);
         let answer = |request| -> BoxFuture<'_, Routed> {
             match answered {

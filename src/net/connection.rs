@@ -11,7 +11,7 @@ use std::{
     pin::Pin,
     sync::{
         Arc, OnceLock,
-        atomic::{AtomicUsize, Ordering},
+        atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     task::{Context, Poll, ready},
     time::Duration,
@@ -107,6 +107,8 @@ pub struct RequestCount {
     pub in_flight: Arc<AtomicUsize>,
     /// Number of requests that do not protect the connection from making room for another.
     expendable: Arc<AtomicUsize>,
+    /// Whether a request has come from a client that the service knows.
+    is_identified: AtomicBool,
     state: OnceLock<Box<dyn Any + Send + Sync>>,
 }
 
@@ -118,6 +120,19 @@ impl RequestCount {
     pub fn state<T: Default + Send + Sync + 'static>(&self) -> &T {
         let state = self.state.get_or_init(|| Box::<T>::default());
         state.downcast_ref().expect("a service has one type of state")
+    }
+
+    /// Records that the connection belongs to a client that the service knows.
+    pub fn mark_identified(&self) {
+        self.is_identified.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns the number of expendable requests if no request has identified its client, and else 0.
+    pub(crate) fn requests_of_stranger(&self) -> usize {
+        match self.is_identified.load(Ordering::Relaxed) {
+            true => 0,
+            false => self.expendable.load(Ordering::Relaxed),
+        }
     }
 
     /// Lets the connection count as idle in spite of one request, until the result is dropped.

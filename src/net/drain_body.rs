@@ -47,6 +47,10 @@ const PAUSE: Duration = Duration::from_secs(5);
 /// Maximum time for discarding a body once the listener is told to stop, because it waits for this.
 const LAST_TIME: Duration = Duration::from_millis(500);
 
+/// Number of open requests from which on no further body of a stranger is read to its end. Each costs
+/// about a kilobyte, so that together they take less than the headers of one request may.
+const MAX_STRANGER_REQUESTS: usize = 64;
+
 /// Returns the request with a body that is read to its end after it was dropped.
 pub(crate) fn with_leftover(request: Request<Incoming>, connection: &Arc<Connection>) -> Request {
     if request.body().is_end_stream() {
@@ -98,7 +102,8 @@ impl HttpBody for RequestBody {
 
 impl Drop for RequestBody {
     fn drop(&mut self) {
-        if self.is_held_back || self.is_end_stream() {
+        let is_crowded = self.connection.tally().requests_of_stranger() >= MAX_STRANGER_REQUESTS;
+        if self.is_held_back || self.is_end_stream() || is_crowded {
             return;
         }
         if let Some(body) = self.body.take() {

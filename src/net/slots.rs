@@ -258,8 +258,9 @@ impl Slot {
         Arc::clone(&self.slot_state.expendable)
     }
 
-    /// Records the end of a request, after its answer was sent. An expendable request must still count
-    /// as one: it does not renew the grace period, or repeating it would protect the connection.
+    /// Records the end of a request, after its answer was sent. Only a request that is not expendable
+    /// renews the grace period, or a stranger could keep its slot by repeating one. So the caller
+    /// drops the request's `Expendable` after this call.
     pub(crate) fn end(&self) {
         if self.slot_state.idle_since().is_none() {
             self.slot_state.last_end.store(self.shared.now(), Ordering::Relaxed);

@@ -159,6 +159,85 @@ async fn unfinished_requests_of_strangers_take_no_memory_from_users() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn large_headers_of_strangers_count_against_their_own_budget() {
+    const MEMORY: usize = 1 << 20;
+    let member = Member::start_with(|_, limits| limits.body_memory_bytes = MEMORY).await;
+    set_up(&member.channel).await;
+    let padding = "a".repeat(100 << 10);
+    let request = format!(
+        "POST /v3/auth/authenticate HTTP/1.1\r\nHost: localhost\r\nPadding: {padding}\r\n\
+         Expect: 100-continue\r\nContent-Length: 9\r\n\r\n"
+    );
+    let mut held = Vec::new();
+    let refusal = loop {
+        let mut socket = send(&member, &request).await;
+        let answer = read_until(&mut socket, "\r\n\r\n").await;
+        if !answer.contains("100 Continue") {
+            break answer;
+        }
+        held.push(socket);
+        assert!(held.len() * padding.len() < MEMORY, "{} requests wait", held.len());
+    };
+    assert!(refusal.starts_with("HTTP/1.1 429"), "{refusal}");
+
+    let token = log_in(&member.channel, USER).await.expect("a login");
+    let get = member.http.get(format!("{}/a", member.url)).bearer_auth(token);
+    assert_eq!(get.header("padding", padding).send().await.expect("an answer").status(), 200);
+    member.stop().await;
+}
+
+/// Sends PUTs over HTTP/2 that are refused, and whose bodies never come. Returns how many of them the
+/// member has reset instead of waiting for the body.
+async fn count_resets(member: &Member, requests: u32, token: Option<&str>) -> u32 {
+    // Types of frames, and their flags (RFC 9113, section 6).
+    const HEADERS: u8 = 1;
+    const RST_STREAM: u8 = 3;
+    const END_STREAM: u8 = 0x1;
+    const END_HEADERS: u8 = 0x4;
+    let mut socket = send(member, "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await;
+    let literal = |name: &str, value: &str| {
+        [&[0, name.len() as u8], name.as_bytes(), &[value.len() as u8], value.as_bytes()].concat()
+    };
+    let mut block = [(":method", "PUT"), (":scheme", "http"), (":path", "/-/status")]
+        .map(|(name, value)| literal(name, value))
+        .concat();
+    block.extend(
+        token.iter().flat_map(|token| literal("authorization", &format!("Bearer {token}"))),
+    );
+    let mut resets = 0;
+    // The answer to one more request, which is complete, comes after all resets.
+    for request in 0..=requests {
+        let stream = (2 * request + 1).to_be_bytes();
+        let flags = END_HEADERS | if request == requests { END_STREAM } else { 0 };
+        let frame = [&[0, 0, block.len() as u8, HEADERS, flags], &stream[..], &block].concat();
+        socket.write_all(&frame).await.expect("send a request");
+        loop {
+            let mut head = [0; 9];
+            socket.read_exact(&mut head).await.expect("a frame");
+            let [high, middle, low, kind, flags, answered @ ..] = head;
+            let mut payload = vec![0; u32::from_be_bytes([0, high, middle, low]) as usize];
+            socket.read_exact(&mut payload).await.expect("a payload");
+            resets += u32::from(kind == RST_STREAM);
+            if answered == stream && flags & END_STREAM != 0 {
+                break;
+            }
+        }
+    }
+    resets
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_waits_for_few_bodies_of_a_stranger_s_refused_requests() {
+    let member = Member::start().await;
+    set_up(&member.channel).await;
+    let token = log_in(&member.channel, ROOT).await.expect("a login");
+    assert_eq!(count_resets(&member, 100, Some(&token)).await, 0);
+    let resets = count_resets(&member, 100, None).await;
+    assert!((30..50).contains(&resets), "{resets}");
+    member.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_write_without_a_user_does_not_reach_the_log() {
     let member = Member::start().await;
     set_up(&member.channel).await;

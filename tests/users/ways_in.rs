@@ -14,6 +14,7 @@ use metastore::{
         etcdserverpb::{
             lease_client::LeaseClient, watch_client::WatchClient, watch_request::RequestUnion, *,
         },
+        grpc::health::v1::{HealthCheckRequest, health_client::HealthClient},
         v3electionpb::{LeaderRequest, election_client::ElectionClient},
         v3lockpb::{LockRequest, lock_client::LockClient},
     },
@@ -193,7 +194,12 @@ async fn turning_users_on_ends_the_streams_that_have_none() {
     let plain = plain.basic_auth(ROOT.0, Some(ROOT.1)).send().await.expect("a stream");
     let mut silent = send(&member, WEBSOCKET).await;
     assert!(read_until(&mut silent, "\r\n\r\n").await.starts_with("HTTP/1.1 101"));
+    let mut health = HealthClient::new(member.channel.clone());
+    let health = health.watch(HealthCheckRequest::default()).await.expect("a stream");
+    let mut health = health.into_inner();
+    next(&mut health).await.expect("a status");
     set_up(&member.channel).await;
+    refused(next(&mut health).await, Code::Unavailable, NO_USER);
     read_until(&mut silent, "its end").await;
     let root = caller(&member, ROOT).await;
     root.put(PutRequest { value: text("secret"), ..put("x") }).await.expect("a put");

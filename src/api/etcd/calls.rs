@@ -138,8 +138,10 @@ impl Calls {
     ) -> Response {
         let admission = Admission::of(request.extensions()).clone();
         let deadline = admission.deadline;
-        // A stream of watches has rights for each watch, and follows them itself.
-        let response = if method.needs == Needs::Nothing || method.path == watch::PATH {
+        // A stream of watches has rights for each watch, and follows them itself. A stranger has no
+        // rights to lose in a call that needs none, and its deadline ends the call.
+        let is_rightless = method.needs == Needs::Nothing && deadline.is_some();
+        let response = if is_rightless || method.path == watch::PATH {
             self.serve(method, request, counters).await
         } else {
             let mut recheck = self.recheck(method, &admission);

@@ -256,8 +256,11 @@ impl Etcd {
     }
 
     async fn read_txn(&self, request: TxnRequest) -> Result<Response, Status> {
-        let view =
-            if checks::is_serializable(&request) { self.read_stale().await? } else { self.read_keys().await? };
+        let view = if checks::is_serializable(&request) {
+            self.read_stale().await?
+        } else {
+            self.read_keys().await?
+        };
         let max_bytes = self.max_buffered_bytes();
         let asked = Arc::new((view, request));
         let mut memory = None;

@@ -13,7 +13,7 @@ use axum::{
 use bytes::Bytes;
 use hyper::body::Frame;
 
-use super::{status::Error, stream_end::trailers};
+use super::{status::Error, stream_end::error_frame};
 use crate::node::Handle;
 
 /// Metadata key with which a client requires a leader.
@@ -70,7 +70,7 @@ impl<F: Future<Output = bool> + Send> HttpBody for Led<F> {
                 self.state = State::Ended;
                 // Dropping the body also ends its source.
                 self.body = Body::empty();
-                return Poll::Ready(Some(trailers(&Error::NoLeader.into())));
+                return Poll::Ready(Some(error_frame(&Error::NoLeader.into())));
             }
         }
         Pin::new(&mut self.body).poll_frame(cx)

@@ -1,9 +1,6 @@
 //! Ends a stream of responses when its rights end, or the time of a stranger.
 
-use axum::{
-    body::{Body, HttpBody as _},
-    http::HeaderMap,
-};
+use axum::body::{Body, HttpBody as _};
 use bytes::Bytes;
 use futures_util::stream;
 use http_body_util::{BodyExt as _, StreamBody};
@@ -11,7 +8,7 @@ use hyper::body::Frame;
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
-use super::Etcd;
+use super::{Etcd, unary::trailers};
 use crate::api::{STRANGER_TOO_LONG, auth::Recheck};
 
 /// Returns a body that ends with the error that its call would get now, once there is one.
@@ -24,7 +21,7 @@ pub(super) fn while_permitted(body: Body, recheck: Recheck, etcd: Etcd) -> Body 
         let (mut body, mut recheck, etcd) = state?;
         match recheck.during(body.frame()).await {
             Ok(frame) => Some((frame?, Some((body, recheck, etcd)))),
-            Err(lapse) => Some((trailers(&etcd.lapsed(lapse)), None)),
+            Err(lapse) => Some((error_frame(&etcd.lapsed(lapse)), None)),
         }
     });
     Body::new(StreamBody::new(frames))
@@ -40,15 +37,13 @@ pub(super) fn until(body: Body, deadline: Instant) -> Body {
         // `timeout_at` polls the body first, so a stream that always has a frame would never end.
         match timeout_at(deadline, body.frame()).await.ok().filter(|_| Instant::now() < deadline) {
             Some(frame) => Some((frame?, Some(body))),
-            None => Some((trailers(&Status::unavailable(STRANGER_TOO_LONG)), None)),
+            None => Some((error_frame(&Status::unavailable(STRANGER_TOO_LONG)), None)),
         }
     });
     Body::new(StreamBody::new(frames))
 }
 
 /// Returns the frame that ends a stream with an error.
-pub(super) fn trailers(status: &Status) -> Result<Frame<Bytes>, axum::Error> {
-    let mut trailers = HeaderMap::new();
-    status.add_header(&mut trailers).map_err(axum::Error::new)?;
-    Ok(Frame::trailers(trailers))
+pub(super) fn error_frame(status: &Status) -> Result<Frame<Bytes>, axum::Error> {
+    Ok(Frame::trailers(trailers(status)))
 }

@@ -17,7 +17,8 @@ struct Site {
 impl Site {
     /// Takes a slot for a request on a new connection.
     fn enter(&self, kind: Kind) -> Option<Permit> {
-        Permit::take(kind, &self.budget.client_at(1), &RequestCount::default(), &self.gate.metrics)
+        let admission = Admission::open(&self.budget.client_at(1));
+        Permit::take(kind, &admission, &RequestCount::default(), &self.gate.metrics)
     }
 
     async fn pass(
