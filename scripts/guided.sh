@@ -14,7 +14,7 @@ host=$(rustc -vV | sed -n 's/^host: //p')
 # compiler. The code that reads bytes here is safe Rust. RocksDB is not, but a sanitizer would not
 # instrument it.
 CARGO_PROFILE_RELEASE_LTO=off CARGO_PROFILE_RELEASE_CODEGEN_UNITS=16 \
-    cargo fuzz build --sanitizer none --target "$host" \
+    cargo fuzz build --fuzz-dir crates/fuzz --sanitizer none --target "$host" \
     --target-dir "$dir" --features guided guided
 
 echo "seed $seed"

@@ -71,10 +71,15 @@ fn submodule_directory(path: &Path) -> PathBuf {
     }
 }
 
-/// Source directory of the program. `ALL` adds those of the crates that test and measure it.
+/// Source directory of the program.
 const PROGRAM: &str = "src";
-const ALL: [&str; 7] =
-    [PROGRAM, "bench/src", "ctl/src", "fuzz/src", "harness/src", "proof/src", "x509/src"];
+
+/// Returns the names of the directories in `crates`.
+fn crates() -> Vec<String> {
+    let entries = fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("crates"));
+    let entries = entries.expect("list the crates").map(|entry| entry.expect("a crate"));
+    entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()
+}
 
 /// Returns all source files below a directory, except those of test modules.
 fn sources(directory: &str) -> Vec<Source> {
@@ -94,7 +99,7 @@ fn sources(directory: &str) -> Vec<Source> {
         sources.push((path, lines));
     }
     sources.retain(|(path, ..)| !tests.iter().any(|test| path.starts_with(test)));
-    assert!(sources.len() > 5, "the sources were not found below {}", root.display());
+    assert!(!sources.is_empty(), "the sources were not found below {}", root.display());
     let relative =
         |path: &Path| path.strip_prefix(&root).expect("below src").to_string_lossy().into_owned();
     let source = |(path, lines): (PathBuf, _)| Source { path: relative(&path), lines };
@@ -180,8 +185,9 @@ fn modules_use_only_the_layers_above_them() {
 #[test]
 fn files_are_short() {
     let mut violations = Vec::new();
-    for directory in ALL {
-        for Source { path, lines } in sources(directory) {
+    let of_crates = crates().into_iter().map(|name| format!("crates/{name}/src"));
+    for directory in of_crates.chain([PROGRAM.to_owned()]) {
+        for Source { path, lines } in sources(&directory) {
             let lines = lines.len();
             let limit = if path == "main.rs" { MAX_MAIN_LINES } else { MAX_FILE_LINES };
             if lines > limit {

@@ -3,10 +3,7 @@
 use super::page::{Page, assert_none, pages, paths_below, root};
 
 /// Directories with sources.
-const SOURCES: [&str; 13] = [
-    ".cargo", ".ci", "bench", "ctl", "deploy", "docs", "fuzz", "harness", "proof", "proto",
-    "scripts", "src", "tests",
-];
+const SOURCES: [&str; 8] = [".cargo", ".ci", "crates", "deploy", "docs", "scripts", "src", "tests"];
 
 fn broken_links(page: &Page) -> Vec<String> {
     let exists = |link: &str| {
