@@ -99,12 +99,12 @@ clients: ## install the third-party clients that tests use (etcdctl, Python, Nod
 
 statements: deps ## run the etcd conformance tests against etcd itself (ETCD=3.7.4 or ETCD=latest builds one)
 	@$(if $(ETCD),,command -v etcd >/dev/null || { echo "etcd is not there: run \`make clients\`, or install it"; exit 1; })
-	etcd=$(ETCD_PROGRAM) && ETCD_PROGRAM=$$etcd $(CARGO) test --test etcd_conformance
+	etcd=$(ETCD_PROGRAM) && ETCD_PROGRAM=$$etcd $(CARGO) test --test program etcd_conformance::
 
 corners: deps ## start etcd 3.7 and metastore with DRAWS=n sets of odd settings (needs Go; SEED=x; RECORD=1)
 	etcd=$$(scripts/etcd.sh "$(abspath $(TARGET_DIR))/etcd" $(or $(ETCD),3.7.5)) && \
 	ETCD_PROGRAM=$$etcd DRAWS=$(DRAWS) SEED=$(or $(SEED),1) $(if $(RECORD),RECORD=1) \
-		$(CARGO) test --workspace --test etcd_command_line what_starts_etcd -- --ignored --nocapture
+		$(CARGO) test --workspace --test program corners::what_starts_etcd -- --ignored --nocapture
 
 kubernetes: build ## run Kubernetes' own storage tests, each against NODES=n members (needs Go)
 	METASTORE_MEMBERS=$(NODES) scripts/kubernetes.sh "$(abspath $(BINARY))" "$(abspath $(TARGET_DIR))/kubernetes"

@@ -5,8 +5,6 @@
 //! about it, and messages byte by byte. Every later version must read all of them. A change of the
 //! current format that does not raise a version fails here.
 
-mod process;
-
 #[path = "formats/contents.rs"]
 mod contents;
 #[path = "formats/data.rs"]
@@ -31,6 +29,7 @@ use metastore::{
     machine::command::PAYLOAD_VERSION,
     storage::keys::{RAFT_FORMAT_VERSION, STATE_FORMAT_VERSION},
 };
+use metastore_harness::testing as process;
 
 /// Returns the directory of the fixtures for the current versions.
 fn present() -> PathBuf {

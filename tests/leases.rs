@@ -1,7 +1,6 @@
 //! Leases on members within this process: renewal, expiry, and changes of the leader.
 
 mod in_process;
-mod process;
 
 #[path = "ported_go/members.rs"]
 mod members;
@@ -13,6 +12,7 @@ use metastore::{
     node::Handle,
     proto::{GrantLease, LeaseRecord, LeaseTime, Put, RevokeLease, command::Op, outcome},
 };
+use metastore_harness::testing as process;
 use tokio::time::sleep;
 
 use crate::{members::Members, process::eventually};

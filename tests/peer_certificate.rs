@@ -1,7 +1,7 @@
 //! Tests that the peer port serves only members with a valid certificate, and only while it is
 //! valid.
 
-#[path = "tls/authority.rs"]
+#[path = "program/authority.rs"]
 mod authority;
 mod in_process;
 

@@ -4,7 +4,6 @@
 //! Every test of a cluster ends with a check that all members have the same state.
 
 mod in_process;
-mod process;
 
 #[path = "ported_go/cluster.rs"]
 mod cluster;
@@ -24,3 +23,4 @@ mod recovery;
 mod storage;
 #[path = "ported_go/waiters.rs"]
 mod waiters;
+use metastore_harness::testing as process;

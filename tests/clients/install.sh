@@ -1,5 +1,5 @@
 #!/bin/sh
-# Installs the clients that tests/clients.rs runs, into the given directory: two Python clients in a
+# Installs the clients that tests/program/clients.rs runs, into the given directory: two Python clients in a
 # virtual environment, a Node client and a browser driver. Existing installations remain. Etcdctl
 # and Chromium are packages of the system.
 set -eu

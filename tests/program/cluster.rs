@@ -1,0 +1,20 @@
+//! Cluster tests with real processes of the built binary: kill -9, SIGSTOP, restart, membership.
+//!
+//! Almost every test ends with the same check: all live replicas hold the same state.
+
+mod addresses;
+mod corruption;
+mod deletions;
+mod durability;
+mod faults;
+mod founding;
+mod identity;
+mod leadership;
+mod load;
+mod membership;
+mod older_copies;
+mod quota;
+mod slow_requests;
+mod space;
+
+use crate::process;

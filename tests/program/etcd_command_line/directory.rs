@@ -1,0 +1,264 @@
+//! The directory `member`: other people's files, scripts for etcd, a real etcd, earlier layouts.
+
+use std::{
+    fs::{self, Permissions},
+    os::unix::fs::{PermissionsExt as _, symlink},
+    path::Path,
+    process::Command,
+};
+
+use crate::etcd_command_line::{
+    Running,
+    files::{installed, real_etcd, save_two},
+    process::eventually,
+    site::Site,
+    wait_for,
+};
+
+const FORCE: &str = "--force-new-cluster";
+
+/// Files of other people, below the data directory.
+const FOREIGN: [&str; 6] = [
+    "snap/backup.db",
+    "state-2024/notes",
+    "state-of-affairs",
+    "photos.restoring/one",
+    "member/snap/backup.db",
+    "output.log",
+];
+
+fn mode(path: &Path) -> u32 {
+    fs::metadata(path).expect("the file is still there").permissions().mode() & 0o777
+}
+
+fn names(dir: &Path) -> Vec<String> {
+    let entries = fs::read_dir(dir).expect("list a directory").flatten();
+    let mut names: Vec<_> = entries.map(|entry| entry.file_name().display().to_string()).collect();
+    names.sort_unstable();
+    names
+}
+
+/// Copies a directory of the fixtures to the data directory of `m0`.
+fn copy_fixture(site: &Site, name: &str) {
+    let fixture = Path::new("tests/fixtures/raft-1.state-5.protocol-7").join(name);
+    let mut copy = Command::new("cp");
+    copy.arg("-R").arg(fixture).arg(site.place.path("m0.etcd"));
+    assert!(copy.status().expect("run cp").success());
+}
+
+/// Writes a key with `m0`, and leaves its data directly in the data directory, as earlier versions
+/// did.
+async fn write_earlier_layout(site: &Site) {
+    let member = site.serve(0, &[]).await;
+    site.endpoint(0).put("key", "value").await;
+    member.terminate().await;
+    flatten(site);
+}
+
+/// Does what the manual advises for going back to the earlier layout.
+fn flatten(site: &Site) {
+    let root = site.place.path("m0.etcd");
+    let data = root.join("member/metastore");
+    for name in names(&data) {
+        fs::rename(data.join(&name), root.join(&name)).expect("move a file");
+    }
+    fs::remove_dir_all(root.join("member")).expect("delete the stand-ins");
+}
+
+/// Starts `m0` with metastore's own command line.
+fn start_as_metastore(site: &Site, more: &[&str]) -> Running {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_metastore"));
+    let url = site.client_url(0);
+    command.args(["--port", url.rsplit(':').next().expect("a port")]).args(more);
+    command.current_dir(site.place.path(""));
+    site.place.start("log-0", command)
+}
+
+#[tokio::test]
+async fn starts_leave_the_files_of_other_people_alone() {
+    let site = Site::new();
+    write_earlier_layout(&site).await;
+    let root = site.place.path("m0.etcd");
+    for name in FOREIGN {
+        let path = root.join(name);
+        let parent = path.parent().expect("a parent");
+        fs::create_dir_all(parent).expect("create a directory");
+        fs::write(&path, name).expect("create a file");
+        fs::set_permissions(&path, Permissions::from_mode(0o644)).expect("open it");
+        fs::set_permissions(parent, Permissions::from_mode(0o755)).expect("open it");
+    }
+    // The first start moves the data, the second finds them, and the third follows a wipe.
+    for expected in [Some("value"), Some("value"), None] {
+        if expected.is_none() {
+            fs::remove_dir_all(root.join("member/metastore")).expect("wipe the member");
+        }
+        let member = site.serve(0, &["--log-outputs=stderr,m0.etcd/output.log"]).await;
+        assert_eq!(site.endpoint(0).get("key").await.as_deref(), expected);
+        member.terminate().await;
+        for name in FOREIGN {
+            let path = root.join(name);
+            assert!(fs::read_to_string(&path).expect(name).starts_with(name));
+            assert_eq!((mode(&path), mode(path.parent().expect("a parent"))), (0o644, 0o755));
+        }
+        assert_eq!(names(&root).len(), FOREIGN.len(), "{:?}", names(&root));
+    }
+}
+
+#[tokio::test]
+async fn a_new_log_file_gets_the_usual_permissions_and_the_data_do_not() {
+    let site = Site::new();
+    let mut command = Command::new("sh");
+    command.args(["-c", "umask 022 && exec ./etcd \"$@\"", "sh", "--log-outputs=stderr,new.log"]);
+    command.args(site.flags(0)).current_dir(site.place.path(""));
+    let _member = site.place.start("log-0", command);
+    site.ready(0).await;
+    assert_eq!(mode(&site.place.path("new.log")), 0o644);
+    assert_eq!(mode(&site.place.path("m0.etcd/member/metastore/raft/CURRENT")), 0o600);
+}
+
+#[tokio::test]
+async fn swapping_member_restores_and_deleting_it_wipes() {
+    let Some(tool) = installed(&["etcdutl", "etcdctl"]) else { return };
+    let site = Site::new();
+    save_two(&site).await;
+    let member = site.place.path("m0.etcd/member");
+    let mut last_term = None;
+    for file in [Some("new"), Some("old"), None] {
+        if let Some(file) = file {
+            let own = format!("--name m0 --initial-advertise-peer-urls {}", site.peer_url(0));
+            let line =
+                format!("snapshot restore {file} {own} {} --data-dir m0.etcd", site.cluster(1));
+            site.tool(tool, &line).expect("restore");
+            let own = start_as_metastore(&site, &["--data-dir=m0.etcd"]);
+            site.ends(0, own, 1, "start it once with `metastore etcd").await;
+        }
+        let running = site.serve(0, &[]).await;
+        assert_eq!(site.endpoint(0).get("key").await.as_deref(), file);
+        let term = site.endpoint(0).try_status().await.expect("a status")["term"].as_u64();
+        assert!(file.is_none() || term > last_term, "{last_term:?}, then {term:?}");
+        last_term = term;
+        assert!(member.join("wal").is_dir() && fs::read(member.join("snap/db")).is_err());
+        drop(running);
+        fs::remove_dir_all(&member).expect("wipe the member");
+        // Debian's etcdctl refuses even an empty directory.
+        fs::remove_dir(site.place.path("m0.etcd")).expect("nothing lies beside `member`");
+    }
+}
+
+#[tokio::test]
+async fn copies_in_the_directory_are_not_taken_for_the_member() {
+    let site = Site::new();
+    save_two(&site).await;
+    drop(site.serve(0, &[]).await);
+    site.tool("cp", "-a m0.etcd/member/metastore m0.etcd/20260131").expect("copy the data");
+    drop(site.serve(0, &[]).await);
+
+    let refusal = site.snapshot("restore old --data-dir m0.etcd").expect_err("a second member");
+    assert!(refusal.contains("holds a member that was started as etcd"), "{refusal}");
+    site.tool("cp", "old m0.etcd/member/snap/db").expect("copy a back-up");
+    site.refuses(0, &[FORCE], "was copied in place of etcd's database").await;
+}
+
+#[tokio::test]
+async fn a_real_etcd_refuses_the_directory() {
+    let Some(_) = installed(&["etcd"]) else { return };
+    let site = Site::new();
+    fs::create_dir_all(site.place.path("disk")).expect("another disk");
+    fs::create_dir_all(site.place.path("m0.etcd")).expect("the data directory");
+    symlink("../disk", site.place.path("m0.etcd/member")).expect("a link");
+    let member = site.serve(0, &[]).await;
+    site.endpoint(0).put("key", "value").await;
+    drop(member);
+    for more in ["--name=m0", "--wal-dir=elsewhere", FORCE] {
+        let mut command = Command::new("etcd");
+        command.args(site.flags(0)).args([&site.cluster(1), more]).current_dir(site.place.path(""));
+        let mut etcd = site.place.start("log-etcd", command);
+        let status = eventually("etcd ends", async || etcd.0.try_wait().expect("a process")).await;
+        let log = fs::read_to_string(site.place.path("log-etcd")).expect("read the log");
+        assert!(!status.success() && log.contains("is a directory"), "{more}: {log}");
+    }
+    let refusal = site.snapshot("import m0.etcd --data-dir new").expect_err("nothing to import");
+    assert!(refusal.contains("needs no import"), "{refusal}");
+    let _member = site.serve(0, &[]).await;
+    assert_eq!(site.endpoint(0).get("key").await.as_deref(), Some("value"));
+}
+
+#[tokio::test]
+async fn nothing_advises_importing_the_store_that_etcd_founded_beside_earlier_data() {
+    let Some(_) = installed(&["etcd"]) else { return };
+    let site = Site::new();
+    write_earlier_layout(&site).await;
+    drop(real_etcd(&site).await);
+    let advice = "move m0.etcd/member away";
+    site.refuses(0, &[], advice).await;
+    assert!(!site.log(0).contains("import"), "{}", site.log(0));
+    site.ends(0, start_as_metastore(&site, &["--data-dir=m0.etcd"]), 1, advice).await;
+    assert!(site.snapshot("import m0.etcd --data-dir new").is_err_and(|it| it.contains(advice)));
+    fs::rename(site.place.path("m0.etcd/member"), site.place.path("away")).expect("follow it");
+    let _member = site.serve(0, &[]).await;
+    assert_eq!(site.endpoint(0).get("key").await.as_deref(), Some("value"));
+}
+
+#[tokio::test]
+async fn the_own_command_line_opens_both_layouts_and_founds_nothing_beside_them() {
+    let site = Site::new();
+    write_earlier_layout(&site).await;
+    for _layout in ["earlier", "present"] {
+        let member = start_as_metastore(&site, &["--data-dir=m0.etcd"]);
+        wait_for(&site.endpoint(0), "/key").await;
+        member.terminate().await;
+        assert_eq!(names(&site.place.path("m0.etcd")), ["member"]);
+    }
+    let other = start_as_metastore(&site, &["--data-dir=m0.etcd", "--id=2"]);
+    site.ends(0, other, 1, "start it without --id").await;
+    for inside in ["--data-dir=m0.etcd/member", "--data-dir=m0.etcd/member/metastore"] {
+        let advice = "name the directory that contains `member`";
+        site.ends(0, start_as_metastore(&site, &[inside]), 1, advice).await;
+        site.refuses(0, &[inside], advice).await;
+    }
+    let _member = site.serve(0, &[]).await;
+    assert_eq!(site.endpoint(0).get("key").await.as_deref(), Some("value"));
+}
+
+#[tokio::test]
+async fn no_files_move_away_from_a_running_member() {
+    let site = Site::new();
+    let cluster = format!("--cluster={}", site.peer_url(0));
+    let _running = start_as_metastore(&site, &["--data-dir=m1.etcd", &cluster]);
+    wait_for(&site.endpoint(0), "/health").await;
+    site.refuses(1, &[], "is in use by another process").await;
+    assert_eq!(names(&site.place.path("m1.etcd")), ["1"]);
+}
+
+#[tokio::test]
+async fn self_made_certificates_lie_where_charts_expect_those_of_etcd() {
+    let site = Site::new();
+    let url = site.client_url(0).replace("http:", "https:");
+    let urls = ["listen", "advertise"].map(|kind| format!("--{kind}-client-urls={url}"));
+    let _member = site.serve(0, &["--auto-tls", &urls[0], &urls[1]]).await;
+    assert!(site.place.path("m0.etcd/fixtures/client/cert.pem").is_file());
+}
+
+/// Both fixtures are the first of two founders. `etcd-markers` has the markers that end a start.
+#[tokio::test]
+async fn stored_directories_of_both_layouts_open_and_keep_their_markers() {
+    for (fixture, data) in [("etcd-member", ""), ("etcd-member-dir", "member/metastore")] {
+        let site = Site::new();
+        copy_fixture(&site, fixture);
+        let root = site.place.path("m0.etcd");
+        let markers = Path::new("tests/fixtures/raft-1.state-5.protocol-7/etcd-markers");
+        for name in names(markers) {
+            fs::copy(markers.join(&name), root.join(data).join(&name)).expect("copy a marker");
+        }
+        let stored = names(&root.join(data));
+        site.ends(0, site.start(0, &[]), 0, "permanently removed").await;
+        assert_eq!(names(&root), ["member"]);
+        let data = root.join("member/metastore");
+        assert!(stored.iter().all(|name| data.join(name).exists()), "{:?}", names(&data));
+
+        names(markers).iter().for_each(|name| fs::remove_file(data.join(name)).expect("delete"));
+        let _member = site.serve(0, &[FORCE]).await;
+        assert_eq!(site.endpoint(0).get("key").await.as_deref(), Some("value"), "{fixture}");
+        assert_eq!(site.members(0).await[0]["ID"], 0xbdae_9bbc_11dd_390d_u64.to_string());
+    }
+}

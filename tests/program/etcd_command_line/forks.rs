@@ -1,0 +1,311 @@
+//! Starts that could give one cluster two histories.
+
+use std::fs;
+
+use metastore::{
+    machine::command,
+    proto::{Command, RemoveMember, RequestId, command::Op},
+    raftlog::{LogWriter, Persist, Recovered},
+    storage::rocks::{Budget, Kind, RocksEngine},
+};
+use raft::eraftpb::{Entry, EntryType};
+use reqwest::Method;
+use serde_json::json;
+
+use crate::etcd_command_line::{Running, files::installed, process::eventually, site::Site};
+
+const FORCE: &str = "--force-new-cluster";
+const EXISTING: &str = "--initial-cluster-state=existing";
+const LENIENT: &str = "--strict-reconfig-check=false";
+const FOUNDED_TWICE: &str = "the cluster was founded twice";
+const SUPERSEDED: &str = "that another member has made with --force-new-cluster";
+
+/// Starts some of three founders, and puts a value.
+async fn found<const N: usize>(site: &Site, members: [usize; N], value: &str) -> [Running; N] {
+    let running = members.map(|member| site.start(member, &[&site.cluster(3)]));
+    for member in members {
+        site.ready(member).await;
+    }
+    put_durably(site, members[0], value).await;
+    running
+}
+
+/// Puts a value, and then another key. A member stores its commit index with its next entry.
+async fn put_durably(site: &Site, member: usize, value: &str) {
+    site.endpoint(member).put("key", value).await;
+    site.endpoint(member).put("next", "").await;
+}
+
+fn wipe(site: &Site, member: usize) {
+    fs::remove_dir_all(site.place.path(&format!("m{member}.etcd"))).expect("wipe the data");
+}
+
+/// Waits until a member is in doubt for this cause, and checks that it acknowledges nothing.
+async fn doubts(site: &Site, member: usize, cause: &str) {
+    let endpoint = site.endpoint(member);
+    eventually(cause, async || {
+        let status = endpoint.try_status().await.filter(|status| status["role"] != "forming")?;
+        (status["doubt"].as_str()?.contains(cause) && status["leader_id"] == 0).then_some(())
+    })
+    .await;
+    site.logged(member, cause).await;
+    let errors = site.call(member, "maintenance/status", json!({})).await["errors"].to_string();
+    assert!(errors.contains(cause), "{errors}");
+    assert_eq!(endpoint.readyz().await, Some(503));
+    let put = endpoint.request(Method::PUT, "/key", "in doubt").await.expect("an answer");
+    assert!([503, 504].contains(&put.status), "{}", put.text());
+    assert!(!site.log(member).contains("must be removed"));
+}
+
+async fn stale_value(site: &Site, member: usize) -> String {
+    site.endpoint(member).expect(200, Method::GET, "/key?consistency=stale", "").await.text()
+}
+
+async fn status_number(site: &Site, member: usize, field: &str) -> u64 {
+    let status = site.endpoint(member).try_status().await.expect("a status");
+    status[field].as_u64().expect("a number")
+}
+
+/// Waits until a member serves this value.
+async fn serves(site: &Site, member: usize, value: &str) {
+    let endpoint = site.endpoint(member);
+    eventually("readiness", async || (endpoint.readyz().await == Some(200)).then_some(())).await;
+    assert_eq!(endpoint.get("key").await.as_deref(), Some(value));
+}
+
+/// Adds a member through the first one, and starts it.
+async fn grow(site: &Site, member: usize) -> Running {
+    let request = json!({"peerURLs": [site.peer_url(member)]});
+    let added = site.call(0, "cluster/member/add", request).await;
+    assert!(added["member"].is_object(), "{added}");
+    site.serve(member, &[&site.cluster(member + 1), EXISTING]).await
+}
+
+#[tokio::test]
+async fn a_member_stays_out_of_a_second_founding_and_keeps_its_data() {
+    let site = Site::new();
+    drop(found(&site, [0, 1], "old").await);
+    wipe(&site, 1);
+    let _second_founding = found(&site, [1, 2], "new").await;
+    let leftover = site.start(0, &[]);
+    doubts(&site, 0, FOUNDED_TWICE).await;
+    assert_eq!(stale_value(&site, 0).await, "old");
+    site.save(0, "old.db");
+    assert!(!site.log(0).contains("established TCP streaming"));
+    serves(&site, 2, "new").await;
+
+    drop(leftover);
+    let forced = site.serve(0, &[FORCE]).await;
+    site.logged(0, "with the new cluster id").await;
+    drop(forced);
+    let _forced = site.serve(0, &[]).await;
+    serves(&site, 0, "old").await;
+    serves(&site, 2, "new").await;
+    assert_ne!(
+        status_number(&site, 0, "cluster_id").await,
+        status_number(&site, 2, "cluster_id").await
+    );
+}
+
+#[tokio::test]
+async fn a_leftover_member_does_not_keep_a_majority_from_starting() {
+    let site = Site::new();
+    drop(found(&site, [0, 1], "old").await);
+    wipe(&site, 1);
+    drop(found(&site, [1, 2], "new").await);
+    let _leftover = site.start(0, &[]);
+    site.logged(0, "listening for members").await;
+    let _first = site.start(1, &[]);
+    site.logged(1, "keep the data of both").await;
+    let _second = site.start(2, &[]);
+    serves(&site, 1, "new").await;
+    doubts(&site, 0, FOUNDED_TWICE).await;
+}
+
+#[tokio::test]
+async fn wiped_founders_wait_while_the_last_member_with_data_runs() {
+    let site = Site::new();
+    let [_survivor, wiped] = found(&site, [0, 1], "value").await;
+    drop(wiped);
+    wipe(&site, 1);
+    let _empty = site.start(1, &[&site.cluster(3)]);
+    site.logged(1, "belongs to an earlier founding, which has no quorum").await;
+    let _late = site.start(2, &[&site.cluster(3)]);
+    serves(&site, 2, "value").await;
+    site.logged(1, "add it again under a new id").await;
+}
+
+#[tokio::test]
+async fn a_wiped_sole_founder_yields_for_good_but_only_to_a_quorum() {
+    let site = Site::new();
+    let first = site.serve(0, &[LENIENT]).await;
+    site.endpoint(0).put("key", "old").await;
+    let _second = grow(&site, 1).await;
+    let third = grow(&site, 2).await;
+    drop(first);
+    wipe(&site, 0);
+    let wiped = site.start(0, &[]);
+    doubts(&site, 0, FOUNDED_TWICE).await;
+    serves(&site, 1, "old").await;
+
+    // It serves no empty store when its former cluster loses the quorum.
+    drop((wiped, third));
+    let wiped = site.start(0, &[]);
+    doubts(&site, 0, FOUNDED_TWICE).await;
+    assert!(!site.log(0).contains("ready to serve"));
+
+    // The operator keeps the new cluster, which the one leftover member cannot stop.
+    drop(wiped);
+    fs::remove_file(site.place.path("m0.etcd/member/metastore/founded-twice")).expect("a marker");
+    let _kept = site.serve(0, &[]).await;
+    doubts(&site, 1, FOUNDED_TWICE).await;
+    site.endpoint(0).put("key", "new").await;
+}
+
+#[tokio::test]
+async fn two_sides_with_a_quorum_both_stop_until_one_is_stopped() {
+    let Some(tool) = installed(&["etcdutl", "etcdctl"]) else { return };
+    let site = Site::new();
+    let first = site.serve(0, &[LENIENT]).await;
+    site.endpoint(0).put("key", "restored").await;
+    site.save(0, "backup.db");
+    let _second = grow(&site, 1).await;
+    let _third = grow(&site, 2).await;
+    site.endpoint(1).put("key", "newer").await;
+    drop(first);
+    wipe(&site, 0);
+    // A restore under the same ids is deliberate, so it is not the obvious accident.
+    let restore = format!(
+        "snapshot restore backup.db --data-dir m0.etcd --name m0 {} --initial-advertise-peer-urls {}",
+        site.cluster(1),
+        site.peer_url(0)
+    );
+    site.tool(tool, &restore).expect("restore");
+    let restored = site.start(0, &[]);
+    for member in 0..3 {
+        doubts(&site, member, FOUNDED_TWICE).await;
+    }
+    assert_eq!(stale_value(&site, 0).await, "restored");
+    drop(restored);
+    serves(&site, 1, "newer").await;
+}
+
+#[tokio::test]
+async fn a_force_spares_a_running_majority_and_a_mistaken_one_can_be_corrected() {
+    let site = Site::new();
+    let [stale, newest, third] = found(&site, [0, 1, 2], "old").await;
+    drop(stale);
+    site.refuses(0, &[FORCE], "a majority of the cluster runs").await;
+    put_durably(&site, 1, "newest").await;
+    drop(third);
+    let mistaken = site.serve(0, &[FORCE]).await;
+    doubts(&site, 1, SUPERSEDED).await;
+
+    // The former members never form a quorum again.
+    drop((mistaken, newest));
+    let newest = site.start(1, &[]);
+    doubts(&site, 1, SUPERSEDED).await;
+    assert_eq!(stale_value(&site, 1).await, "newest");
+
+    // The correction wins, even over a flag that was left on.
+    drop(newest);
+    let _corrected = site.serve(1, &[FORCE]).await;
+    let _mistaken = site.start(0, &[FORCE]);
+    doubts(&site, 0, SUPERSEDED).await;
+    assert_eq!(stale_value(&site, 0).await, "old");
+    serves(&site, 1, "newest").await;
+    assert!(status_number(&site, 1, "term").await > status_number(&site, 0, "term").await);
+}
+
+#[tokio::test]
+async fn the_term_does_not_fall_by_a_force_that_knows_no_earlier_one() {
+    let site = Site::new();
+    drop(found(&site, [0, 1, 2], "old").await);
+    let mut last_term = 0;
+    for member in [0, 1, 2] {
+        let _forced = site.serve(member, &[FORCE]).await;
+        let term = status_number(&site, member, "term").await;
+        assert!(term > last_term, "{last_term}, then {term} on member {member}");
+        last_term = term;
+    }
+}
+
+#[tokio::test]
+async fn a_forced_cluster_grows_again() {
+    let site = Site::new();
+    drop(found(&site, [0, 1], "value").await);
+    let _forced = site.serve(0, &[FORCE, LENIENT]).await;
+    wipe(&site, 1);
+    let joined = grow(&site, 1).await;
+    drop(joined);
+    let _again = site.start(1, &[]);
+    serves(&site, 1, "value").await;
+}
+
+#[tokio::test]
+async fn a_joining_member_repeats_its_start_after_another_was_added() {
+    let site = Site::new();
+    let _first = site.serve(0, &[LENIENT]).await;
+    site.endpoint(0).put("key", "value").await;
+    site.call(0, "cluster/member/add", json!({"peerURLs": [site.peer_url(1)]})).await;
+    // No snapshot arrives, because the member listens elsewhere than it has advertised.
+    let flags = [&site.cluster(2), EXISTING];
+    let elsewhere = format!("--listen-peer-urls={}", site.peer_url(3));
+    let interrupted = site.start(1, &[flags[0], flags[1], &elsewhere]);
+    site.logged(1, "joined cluster").await;
+    drop(interrupted);
+    let _third = grow(&site, 2).await;
+    let _repeated = site.start(1, &flags);
+    serves(&site, 1, "value").await;
+}
+
+#[tokio::test]
+async fn an_interrupted_import_restore_or_force_prevents_a_plain_start() {
+    let site = Site::new();
+    for partial in ["m0.etcd.restoring", "m0.etcd/1.restoring"] {
+        fs::create_dir_all(site.place.path(partial)).expect("create a directory");
+        site.refuses(0, &["--data-dir=m0.etcd/"], &format!("{partial} exists")).await;
+        fs::remove_dir(site.place.path(partial)).expect("follow the advice");
+    }
+    drop(site.serve(0, &[]).await);
+    fs::write(site.place.path("m0.etcd/member/metastore/forcing"), "").expect("write the marker");
+    site.refuses(0, &[], "was interrupted").await;
+    drop(site.serve(0, &[FORCE]).await);
+    site.serve(0, &[]).await;
+}
+
+#[tokio::test]
+async fn a_member_whose_log_ends_with_its_own_removal_can_be_forced() {
+    let site = Site::new();
+    drop(found(&site, [0, 1], "value").await);
+    let dir = site.place.path("m0.etcd/member/metastore/raft");
+    let open = || RocksEngine::open(&dir, Kind::Raft, &Budget::default()).expect("open the log");
+    let log = Recovered::read(&open()).expect("read the log");
+    let op = Op::RemoveMember(RemoveMember { id: log.identity.expect("a member").member_id });
+    let removal = Command { id: Some(RequestId::default()), op: Some(op), caller: None };
+    let entry = Entry {
+        entry_type: EntryType::EntryConfChangeV2,
+        index: log.last.index + 1,
+        term: log.last.term,
+        context: command::encode_command(&removal).into(),
+        ..Entry::default()
+    };
+    let persist = Persist { entries: vec![entry], sync: true, ..Persist::default() };
+    LogWriter::new(open(), &log).write(&[persist]).expect("append");
+    let _forced = site.serve(0, &[FORCE]).await;
+    assert_eq!(site.members(0).await.len(), 1);
+    serves(&site, 0, "value").await;
+}
+
+/// The fixture is the first of two founders, with its `member-id` and `lineage`.
+#[tokio::test]
+async fn a_released_directory_of_a_member_opens_with_its_id_and_its_keys() {
+    let site = Site::new();
+    let fixture = "tests/fixtures/raft-1.state-5.protocol-7/etcd-member";
+    let mut copy = std::process::Command::new("cp");
+    copy.args(["-R", fixture]).arg(site.place.path("m0.etcd"));
+    assert!(copy.status().expect("run cp").success());
+    let _member = site.serve(0, &[FORCE]).await;
+    assert_eq!(site.endpoint(0).get("key").await.as_deref(), Some("value"));
+    assert_eq!(site.members(0).await[0]["ID"], 0xbdae_9bbc_11dd_390d_u64.to_string());
+}

@@ -1,0 +1,137 @@
+//! Tests of the pages and calls that scripts wait for while a member joins.
+
+use std::os::unix::net::UnixDatagram;
+
+use futures_util::future::join_all;
+use metastore::proto::grpc::health::v1::{
+    HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient,
+};
+use reqwest::Method;
+use serde_json::json;
+use tonic::transport::Channel;
+
+use crate::etcd_command_line::{Running, member::READY, process::eventually, site::Site, wait_for};
+
+/// The leader promotes a member with a heartbeat, so this leaves time to see the learner.
+const SLOW: [&str; 2] = ["--heartbeat-interval=600", "--election-timeout=3000"];
+
+/// Sign from which a script concludes that a member is healthy.
+#[derive(Debug, Clone, Copy)]
+enum Sign {
+    Page(&'static str),
+    /// The read of `etcdctl endpoint health`.
+    Read,
+    GrpcCheck,
+    GrpcWatch,
+    ListedAsStarted,
+    LogLine,
+    Systemd,
+}
+
+/// Cluster of `m0`, and `m1` that was added to it and has just been started.
+struct Joining {
+    site: Site,
+    systemd: UnixDatagram,
+    _members: [Running; 2],
+}
+
+impl Joining {
+    async fn start(is_learner: bool) -> Self {
+        let site = Site::new();
+        let first = site.serve(0, &SLOW).await;
+        let request = json!({"peerURLs": [site.peer_url(1)], "isLearner": is_learner});
+        site.call(0, "cluster/member/add", request).await;
+        let socket = site.place.path("notify");
+        let systemd = UnixDatagram::bind(&socket).expect("a socket");
+        systemd.set_nonblocking(true).expect("a socket");
+        let mut command = site.place.etcd(&site.flags(1));
+        command.args(SLOW).arg(site.cluster(2)).arg("--initial-cluster-state=existing");
+        command.env("NOTIFY_SOCKET", socket);
+        let second = site.place.start("log-1", command);
+        Self { site, systemd, _members: [first, second] }
+    }
+
+    async fn grpc(&self) -> Option<HealthClient<Channel>> {
+        let channel = Channel::from_shared(self.site.client_url(1)).ok()?.connect().await.ok()?;
+        Some(HealthClient::new(channel))
+    }
+
+    async fn shows(&self, sign: Sign) -> Option<()> {
+        let endpoint = self.site.endpoint(1);
+        let is_shown = match sign {
+            Sign::Page(path) => endpoint.request(Method::GET, path, "").await.ok()?.status == 200,
+            Sign::Read => {
+                let read = endpoint.request(Method::POST, "/v3/kv/range", r#"{"key":"YQ=="}"#);
+                read.await.ok()?.status == 200
+            }
+            Sign::GrpcCheck => {
+                let answer = self.grpc().await?.check(HealthCheckRequest::default()).await.ok()?;
+                answer.get_ref().status() == ServingStatus::Serving
+            }
+            Sign::GrpcWatch => {
+                let answers = self.grpc().await?.watch(HealthCheckRequest::default()).await;
+                let mut answers = answers.ok()?.into_inner();
+                while answers.message().await.ok()??.status() != ServingStatus::Serving {}
+                true
+            }
+            Sign::ListedAsStarted => {
+                let list = self.site.call(0, "cluster/member/list", json!({})).await;
+                list["members"].as_array()?.iter().any(|member| member["name"] == "m1")
+            }
+            Sign::LogLine => self.site.log(1).contains(READY),
+            Sign::Systemd => self.systemd.recv(&mut [0; 64]).is_ok(),
+        };
+        is_shown.then_some(())
+    }
+
+    /// Waits for a sign. Returns whether the member that gave it then knows of a learner.
+    async fn has_learner_at(&self, sign: Sign) -> bool {
+        eventually(&format!("{sign:?}"), async || self.shows(sign).await).await;
+        let witness = usize::from(!matches!(sign, Sign::ListedAsStarted));
+        let list = self.site.endpoint(witness).expect(200, Method::GET, "/-/members", "").await;
+        let members = list.json()["members"].as_array().expect("members").clone();
+        assert_eq!(members.len(), 2, "{sign:?} came before the data");
+        members.iter().any(|member| member["learner"] == true)
+    }
+}
+
+/// Signs that a learner gives too, if it was added as one.
+const OF_LEARNERS: [Sign; 8] = [
+    Sign::Page("/health"),
+    Sign::Page("/health?serializable=true&exclude=NOSPACE"),
+    Sign::Page("/readyz?exclude=non_learner"),
+    Sign::GrpcCheck,
+    Sign::GrpcWatch,
+    Sign::ListedAsStarted,
+    Sign::LogLine,
+    Sign::Systemd,
+];
+
+const OF_VOTERS: [Sign; 5] = [
+    Sign::Page("/readyz"),
+    Sign::Page("/readyz/non_learner"),
+    Sign::Page("/-/health"),
+    Sign::Page("/-/readyz"),
+    Sign::Read,
+];
+
+#[tokio::test]
+async fn a_member_that_was_added_as_a_voter_is_healthy_only_with_its_vote() {
+    let joining = &Joining::start(false).await;
+    let signs = OF_LEARNERS.into_iter().chain(OF_VOTERS);
+    let seen = join_all(signs.map(async |sign| (sign, joining.has_learner_at(sign).await))).await;
+    let early: Vec<_> = seen.into_iter().filter(|(_, has_learner)| *has_learner).collect();
+    assert!(early.is_empty(), "{early:?}");
+}
+
+#[tokio::test]
+async fn a_member_that_was_added_as_a_learner_is_healthy_but_not_ready() {
+    let joining = Joining::start(true).await;
+    wait_for(&joining.site.endpoint(1), "/livez").await;
+    for sign in OF_LEARNERS {
+        assert!(joining.has_learner_at(sign).await, "{sign:?}");
+    }
+    for sign in OF_VOTERS {
+        assert_eq!(joining.shows(sign).await, None, "{sign:?}");
+    }
+}

@@ -1,0 +1,143 @@
+//! Imports from clusters of a real etcd: terms, salted passwords, members of before a restore.
+
+use std::process::Command;
+
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
+use reqwest::Method;
+use serde_json::{Value, json};
+
+use crate::etcd_command_line::{
+    Running, files::installed, process::eventually, site::Site, wait_for,
+};
+
+const QUICK: [&str; 2] = ["--heartbeat-interval=50", "--election-timeout=500"];
+
+/// Starts these members as real etcds of a cluster of three, and waits until they serve.
+async fn start_etcds(site: &Site, members: &[usize]) -> Vec<Running> {
+    let start = |member: &usize| {
+        let mut command = Command::new("etcd");
+        command.args(site.flags(*member)).args([&site.cluster(3), "--bcrypt-cost=4"]).args(QUICK);
+        command.current_dir(site.place.path(""));
+        site.place.start(&format!("log-etcd-{member}"), command)
+    };
+    let running = members.iter().map(start).collect();
+    for member in members {
+        wait_for(&site.endpoint(*member), "/health").await;
+    }
+    running
+}
+
+fn etcdctl(site: &Site, member: usize, line: &str) -> String {
+    let line = format!("--endpoints {} {line}", site.client_url(member));
+    site.tool("etcdctl", &line).expect(&line)
+}
+
+/// Has each member apply a last put, and stops them. Returns the header of that put.
+async fn stop_and_import(
+    site: &Site,
+    members: &[usize],
+    mut etcds: Vec<Running>,
+    login: &str,
+) -> Value {
+    let put = etcdctl(site, members[0], &format!("{login}put key value -w json"));
+    for member in members {
+        etcdctl(site, *member, &format!("{login}get key"));
+    }
+    // One by one: a leader that hands over to a stopping member waits for seconds.
+    for etcd in &mut etcds {
+        kill(Pid::from_raw(etcd.0.id().cast_signed()), Signal::SIGINT).expect("stop etcd");
+        etcd.0.wait().expect("etcd ends");
+    }
+    for member in members {
+        site.snapshot(&format!("import m{member}.etcd --data-dir new-{member}")).expect("import");
+    }
+    serde_json::from_str::<Value>(&put).expect("JSON")["header"].clone()
+}
+
+fn start_imported(site: &Site, member: usize) -> Running {
+    site.start(member, &[&format!("--data-dir=new-{member}"), QUICK[0], QUICK[1]])
+}
+
+#[tokio::test]
+async fn members_with_their_own_salts_agree_on_one_hash_and_keep_their_term() {
+    let Some(_) = installed(&["etcd"]) else { return };
+    let site = Site::new();
+    let all = [0, 1, 2];
+    let etcds = start_etcds(&site, &all).await;
+    // Each new leader raises the term, here above those that founders reserve.
+    let members = site.members(0).await;
+    for member in members.iter().cycle().take(6) {
+        for asked in all {
+            site.call(asked, "maintenance/transfer-leadership", json!({"targetID": member["ID"]}))
+                .await;
+        }
+    }
+    for line in ["user add root:secret", "user grant-role root root", "auth enable"] {
+        etcdctl(&site, 0, line);
+    }
+    let login = "--user root:secret ";
+    let before = stop_and_import(&site, &all, etcds, login).await;
+    assert!(before["raft_term"].as_u64() > Some(5), "{before}");
+
+    // The last founder, whose entry has the highest term, comes after the election.
+    let last = all
+        .into_iter()
+        .max_by_key(|at| members[*at]["ID"].as_str().and_then(|id| id.parse::<u64>().ok()));
+    let last = last.expect("a member");
+    let early: Vec<_> = all.into_iter().filter(|member| *member != last).collect();
+    let _early: Vec<_> = early.iter().map(|member| start_imported(&site, *member)).collect();
+    site.ready(early[0]).await;
+    let _late = start_imported(&site, last);
+    for member in all {
+        site.ready(member).await;
+        let read = etcdctl(&site, member, &format!("{login}get key -w json"));
+        let after = &serde_json::from_str::<Value>(&read).expect("JSON")["header"];
+        assert_eq!(after["cluster_id"], before["cluster_id"]);
+        assert!(after["raft_term"].as_u64() > before["raft_term"].as_u64(), "{before} {after}");
+    }
+    let wrong = json!({"name": "root", "password": "wrong"});
+    assert!(site.call(last, "auth/authenticate", wrong).await["token"].is_null());
+    etcdctl(&site, 0, &format!("{login}auth disable"));
+    eventually("one state on all members", async || {
+        let mut hashes = Vec::new();
+        for member in all {
+            let hash = site.endpoint(member).expect(200, Method::GET, "/-/hash", "").await;
+            hashes.push(hash.json()["hash"].as_str().expect("a hash").to_owned());
+        }
+        hashes.iter().all(|hash| *hash == hashes[0]).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn members_of_before_a_restore_stay_dead_and_absent_ones_stay_members() {
+    let Some(_) = installed(&["etcd"]) else { return };
+    let (former, site) = (Site::new(), Site::new());
+    let saved = start_etcds(&former, &[0, 1]).await;
+    etcdctl(&former, 0, &format!("snapshot save {}", site.place.path("saved.db").display()));
+    drop(saved);
+    // `m2` never starts.
+    let started = [0, 1];
+    for member in started {
+        let own =
+            format!("--name m{member} --initial-advertise-peer-urls {}", site.peer_url(member));
+        let line = format!("snapshot restore saved.db {own} {}", site.cluster(3));
+        site.tool("etcdctl", &line).expect("restore");
+    }
+    let etcds = start_etcds(&site, &started).await;
+    let identities = async || {
+        let members = site.members(0).await.into_iter();
+        let mut found: Vec<_> =
+            members.map(|it| format!("{} {}", it["ID"], it["peerURLs"])).collect();
+        found.sort_unstable();
+        found
+    };
+    let before = identities().await;
+    stop_and_import(&site, &started, etcds, "").await;
+    let _imported = started.map(|member| start_imported(&site, member));
+    site.ready(0).await;
+    assert_eq!((before.len(), identities().await), (3, before));
+}
