@@ -10,7 +10,7 @@
 //! and the answer to a request. [`replica::Replica`] takes events and returns effects.
 //! [`machine::StateMachine`] takes log entries and returns outcomes. Neither has a clock, a thread,
 //! a socket or a source of randomness. The threads in [`node`] only move values: they deliver
-//! events and carry out effects. The simulator in `tests/sim` drives the same two types over a
+//! events and carry out effects. The simulator in `crates/core/tests/sim` drives the same two types over a
 //! network that loses messages and over disks that lose unsynced writes.
 //!
 //! # Layers
@@ -124,30 +124,26 @@
 //! 504, "outcome unknown".
 
 #[macro_use]
-pub mod mutants;
+extern crate metastore_core;
 
 pub mod api;
 pub mod cert;
-pub mod check;
 pub mod cli;
 pub mod config;
 pub mod error;
-pub mod lease;
 pub mod lifecycle;
 pub mod logging;
-pub mod machine;
 pub mod metrics;
 pub mod net;
 pub mod node;
 pub mod playground;
-pub mod raftlog;
-pub mod replica;
 pub mod run;
 pub mod snapshot;
 pub mod storage;
 pub mod transport;
 pub mod version;
-pub mod watch;
+
+pub use metastore_core::{check, lease, machine, mutants, raftlog, replica, watch};
 
 #[doc(hidden)]
 pub use transport::fuzzing;

@@ -23,4 +23,5 @@ mod recovery;
 mod storage;
 #[path = "ported_go/waiters.rs"]
 mod waiters;
+
 use metastore_harness::testing as process;

@@ -35,6 +35,11 @@ fn main() -> Result<(), Box<dyn Error>> {
         .preserve_proto_field_names()
         .ignore_unknown_fields()
         .build(&JSON_PACKAGES)?;
-    tonic_prost_build::configure().bytes(".").compile_fds(descriptors)?;
+    let has_grpc = env::var_os("CARGO_FEATURE_GRPC").is_some();
+    tonic_prost_build::configure()
+        .build_client(has_grpc)
+        .build_server(has_grpc)
+        .bytes(".")
+        .compile_fds(descriptors)?;
     Ok(())
 }

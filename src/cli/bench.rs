@@ -11,7 +11,7 @@ use metastore_bench::{Access, Api, Consistency, Options, Workload};
 use super::ClientArgs;
 use crate::{
     config::{parse_count, parse_duration, parse_length, too_short},
-    error::Fatal,
+    error::{Fatal, of_client},
 };
 
 /// Default of `--duration`, the measured time.
@@ -133,7 +133,7 @@ impl BenchArgs {
         }
         let is_json = self.json;
         let access = self.client.clone().into_access(&self.endpoints)?;
-        let report = metastore_bench::run(self.into_options(access))?;
+        let report = metastore_bench::run(self.into_options(access)).map_err(of_client)?;
         let text = if is_json {
             serde_json::to_string(&report).map_err(|cause| {
                 Fatal::new(format!("cannot write the report: {cause}"), "leave out --json")

@@ -12,7 +12,10 @@ use std::{
 use clap::{ArgAction, Args, builder::BoolishValueParser};
 use metastore_bench::{Access, Login, Tls, TlsFiles};
 
-use crate::{config::check_path, error::Fatal};
+use crate::{
+    config::check_path,
+    error::{Fatal, of_client},
+};
 
 /// Options of the commands that talk to a server.
 #[derive(Debug, Clone, Args)]
@@ -100,7 +103,7 @@ impl ClientArgs {
         };
         let speaks_tls = endpoints.iter().any(may_speak_tls);
         Ok(Access {
-            tls: speaks_tls.then(|| Tls::read(&files)).transpose()?,
+            tls: speaks_tls.then(|| Tls::read(&files)).transpose().map_err(of_client)?,
             login: login(self.user, self.password)?.map(Arc::new),
         })
     }

@@ -21,7 +21,7 @@ use tower::service_fn;
 use super::{Progress, Report, contents};
 use crate::{
     config::{check_path, normalize_url, split_url},
-    error::Fatal,
+    error::{Fatal, of_client},
     proto::etcdserverpb::{
         SnapshotRequest, SnapshotResponse, maintenance_client::MaintenanceClient,
     },
@@ -106,7 +106,7 @@ impl Save {
         }
         let url = normalize_url(&plain).map_err(|reason| wrong(&reason))?;
         let address = url.strip_prefix("http://").unwrap_or(&url);
-        Ok(Member::parse(&format!("{scheme}{address}"), &self.access)?)
+        Member::parse(&format!("{scheme}{address}"), &self.access).map_err(of_client)
     }
 
     fn part(&self) -> Result<NamedTempFile, Fatal> {
@@ -230,7 +230,7 @@ async fn receive(member: &Member, file: &File, name: &str) -> Result<u64, Fatal>
 /// Asks a member for a snapshot.
 async fn request(member: &Member) -> Result<Streaming<SnapshotResponse>, Fatal> {
     let unusable = |unusable| match unusable {
-        Unusable::Unfit(failure) => failure.into(),
+        Unusable::Unfit(failure) => of_client(failure),
         Unusable::Unreachable(cause) => unreachable(member, &cause),
     };
     // Shows what is wrong with a scheme or a certificate, which errors of tonic do not say.

@@ -10,7 +10,7 @@ mod actions;
 mod history;
 mod model;
 #[allow(dead_code)] // The simulator also uses the rest.
-#[path = "../sim/permissions.rs"]
+#[path = "../../crates/core/tests/sim/permissions.rs"]
 mod permissions;
 mod store;
 

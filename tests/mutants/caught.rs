@@ -9,7 +9,7 @@
 // The tests below are separate programs otherwise, and each loads the modules that it needs.
 #![allow(clippy::duplicate_mod)]
 
-#[path = "../comparison.rs"]
+#[path = "../../crates/core/tests/comparison.rs"]
 mod comparison;
 #[path = "../corruption_alarm.rs"]
 mod corruption_alarm;
@@ -17,15 +17,15 @@ mod corruption_alarm;
 mod lifecycle;
 #[path = "../machine_model/main.rs"]
 mod machine_model;
-#[path = "../machine_scripts.rs"]
+#[path = "../../crates/core/tests/machine_scripts.rs"]
 mod machine_scripts;
 #[path = "../own_writes.rs"]
 mod own_writes;
 #[path = "../peer_certificate.rs"]
 mod peer_certificate;
-#[path = "../replica_scripts.rs"]
+#[path = "../../crates/core/tests/replica_scripts.rs"]
 mod replica_scripts;
-#[path = "../sim/main.rs"]
+#[path = "../../crates/core/tests/sim/main.rs"]
 mod simulator;
 #[path = "../users.rs"]
 mod users;
@@ -55,8 +55,8 @@ use nix::{
 /// Number of simulated clusters, one of which must show a bug: as many as `make test` runs.
 const SEEDS: u64 = 500;
 
-/// Number of simulated clusters that must pass without a bug. `tests/sim` runs all `SEEDS` that way,
-/// on all processors; one process may need longer than `PATIENCE` for them.
+/// Number of simulated clusters that must pass without a bug. The simulator's own test runs all `SEEDS`
+/// that way, on all processors; one process may need longer than `PATIENCE` for them.
 const CONTROL_SEEDS: u64 = 50;
 
 /// Time after which a process is killed. Much longer than any process needs.
@@ -299,6 +299,8 @@ fn in_parallel(runs: &[(Option<Mutant>, Check)]) -> Vec<String> {
 fn run(mutant: Option<Mutant>, check: Check) -> Ending {
     let mut command = Command::new(std::env::current_exe().expect("a test knows its path"));
     command.args([check.filter(), "--include-ignored", "--nocapture", "--test-threads=1"]);
+    // The golden scripts are found relative to their crate.
+    command.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/crates/core"));
     command.env_remove("UPDATE_GOLDENFILES").env_remove("RUST_BACKTRACE").env_remove(VARIABLE);
     command.envs(mutant.map(|mutant| (VARIABLE, format!("{mutant:?}"))));
     let child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();

@@ -10,6 +10,9 @@ use std::{
 
 use crate::error::Fatal;
 
+pub(super) use crate::storage::directory::fatal;
+pub use crate::storage::directory::sync_directory;
+
 /// Creates a directory and its missing parents, and syncs the parent directory of each.
 ///
 /// # Errors
@@ -40,14 +43,6 @@ pub(super) fn refuse_without_manifest(dir: &Path) -> Result<(), Fatal> {
         }
     }
     Ok(())
-}
-
-/// Syncs a directory, so that the names in it are durable.
-///
-/// # Errors
-/// When the disk refuses.
-pub fn sync_directory(dir: &Path) -> Result<(), Fatal> {
-    sync(dir).map_err(|cause| fatal("sync", dir, &cause.to_string()))
 }
 
 fn sync_parent(path: &Path) -> io::Result<()> {
@@ -89,35 +84,4 @@ pub(super) fn reserved_bytes(metadata: &Metadata) -> u64 {
     /// Unit of `st_blocks`, regardless of the filesystem's block size.
     const BLOCK_BYTES: u64 = 512;
     metadata.blocks() * BLOCK_BYTES
-}
-
-/// Creates the error for the operator, with a remedy. Searches the text of `cause`, because RocksDB
-/// and the system give their reasons only as text.
-pub(super) fn fatal(action: &str, dir: &Path, cause: &str) -> Fatal {
-    let has = |texts: &[&str]| texts.iter().any(|text| cause.contains(text));
-    let dir = dir.display();
-    if has(&["lock hold by current process", "While lock file"]) {
-        return Fatal::new(
-            format!("data directory {dir} is in use by another process"),
-            "stop it or give this node another --data-dir",
-        );
-    }
-    let what = format!("cannot {action} {dir}: {cause}");
-    // The database lacks one of its files.
-    let incomplete = action == "open" && has(&["No such file or directory"]);
-    if cause.starts_with("Corruption") || incomplete {
-        Fatal::corrupt(what)
-    } else if has(&["No space left", "quota exceeded"]) {
-        Fatal::new(what, "free space on that disk, then start the node again")
-    } else if has(&["Permission denied", "Read-only file system", "Operation not permitted"]) {
-        Fatal::new(what, "let this user write there or give this node another --data-dir")
-    } else if has(&["Not a directory", "is not directory", "File exists"]) {
-        Fatal::new(what, "move the file away or give this node another --data-dir")
-    } else if has(&["Too many open files"]) {
-        Fatal::new(what, "raise the limit on open files (ulimit -n), then start the node again")
-    } else if has(&["Column families not opened"]) {
-        Fatal::new(what, "start it with the version of metastore that wrote it")
-    } else {
-        Fatal::storage(format!("cannot {action} {dir}"), cause)
-    }
 }

@@ -15,6 +15,7 @@ use crate::storage::{keys, removal::tests::wait_until_gone};
 
 pub(crate) mod effort;
 mod logs;
+mod machine;
 
 const EVERYTHING: KeyBounds = (Bound::Unbounded, Bound::Unbounded);
 

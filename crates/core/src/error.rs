@@ -1,0 +1,115 @@
+//! The two kinds of failure: [`Fatal`] stops the process, and [`Rejected`] is an answer to a
+//! client.
+//!
+//! A [`Fatal`] means that this process can no longer keep its guarantees, for example because of a
+//! disk error or damaged data. The process stops and acknowledges nothing more. Answers to clients
+//! are never a `Fatal`: deterministic results are an [`Outcome`](crate::proto::Outcome), and a
+//! request that could not be carried out is [`Rejected`].
+
+use std::fmt;
+
+/// Failure that stops the process, with a remedy for the operator.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Fatal {
+    /// The problem, with the file, option or address, in one line.
+    pub what: String,
+    /// Next step for the operator.
+    pub remedy: String,
+}
+
+impl Fatal {
+    /// Returns a failure with a description and a remedy.
+    pub fn new(what: impl Into<String>, remedy: impl Into<String>) -> Self {
+        Self { what: one_line(&what.into()), remedy: one_line(&remedy.into()) }
+    }
+
+    /// Returns the failure for a read or write that the disk refused.
+    pub fn storage(what: impl fmt::Display, cause: impl fmt::Display) -> Self {
+        Self::new(
+            format!("{what}: {cause}"),
+            "check the disk's health, free space and permissions, then start the node again",
+        )
+    }
+
+    /// Returns the failure for stored data that contradict themselves.
+    pub fn corrupt(what: impl Into<String>) -> Self {
+        Self::new(
+            what,
+            "the data directory is damaged: remove this member and add it again under a new id if the \
+             others have a quorum; keep the directory",
+        )
+    }
+}
+
+impl fmt::Display for Fatal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}; {}", self.what, self.remedy)
+    }
+}
+
+impl std::error::Error for Fatal {}
+
+/// Prefix of the text of [`Rejected::Unhealthy`].
+pub const UNHEALTHY: &str = "unhealthy cluster: ";
+
+/// Reason why a request got no outcome from the log.
+///
+/// The difference between [`NotApplied`](Self::NotApplied) and [`Unknown`](Self::Unknown) is a
+/// guarantee to clients: after `NotApplied`, a retry is always safe.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Rejected {
+    /// The request certainly had no effect: it was never proposed, or another entry was applied at
+    /// its index.
+    NotApplied(String),
+    /// The request may or may not have taken effect.
+    Unknown(String),
+    /// A bounded queue is full (backpressure). Nothing was proposed.
+    Overloaded(String),
+    /// The present state of the cluster does not allow the request. Nothing was changed.
+    Conflict(String),
+    /// The membership change would leave fewer working voters than a quorum needs. Nothing was
+    /// changed.
+    Unhealthy(String),
+    /// The request names a member that does not exist.
+    MemberNotFound(u64),
+    /// The request certainly had no effect: the CORRUPT alarm names this member, so it does not
+    /// serve its state.
+    Corrupt(u64),
+}
+
+impl fmt::Display for Rejected {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::NotApplied(why) => write!(f, "not applied: {why}"),
+            Self::Unknown(why) => write!(f, "outcome unknown: {why}"),
+            Self::Overloaded(why) | Self::Conflict(why) => f.write_str(why),
+            Self::Unhealthy(why) => write!(f, "{UNHEALTHY}{why}"),
+            Self::MemberNotFound(id) => write!(f, "there is no member {id}"),
+            Self::Corrupt(id) => write!(
+                f,
+                "the state of member {id} differs from the other members' (CORRUPT alarm), so it \
+                 serves no requests; ask another member, remove member {id}, and add one under a \
+                 new id with an empty directory"
+            ),
+        }
+    }
+}
+
+impl std::error::Error for Rejected {}
+
+fn one_line(text: &str) -> String {
+    text.split_whitespace().collect::<Vec<_>>().join(" ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_fatal_is_one_line_with_its_remedy() {
+        let fatal = Fatal::storage("open raft/", "IO error:\n  No space left");
+        let text = fatal.to_string();
+        assert!(!text.contains('\n'));
+        assert!(text.starts_with("open raft/: IO error: No space left; check the disk"));
+    }
+}

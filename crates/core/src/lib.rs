@@ -1,0 +1,23 @@
+//! The deterministic core of metastore: the types that make every decision about data.
+//!
+//! [`replica::Replica`] takes events and returns effects. [`machine::StateMachine`] takes log entries
+//! and returns outcomes. [`watch`], [`lease`] and [`check`] work in the same way. They reach their
+//! data through the traits of [`storage`]. This crate has no RocksDB, no runtime and no network, so
+//! the simulator in `tests/sim` drives the very code that a member runs.
+//!
+//! The crate `metastore` re-exports every module, and its `lib.rs` is the tour of the whole.
+
+#[macro_use]
+pub mod mutants;
+
+pub mod check;
+pub mod error;
+pub mod lease;
+pub mod machine;
+pub mod raftlog;
+pub mod replica;
+pub mod storage;
+pub mod version;
+pub mod watch;
+
+pub use metastore_proto as proto;

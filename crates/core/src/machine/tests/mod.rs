@@ -1,0 +1,16 @@
+//! Unit tests of the state machine over the in-memory engine.
+
+mod auth;
+mod backup;
+mod deletions;
+mod forgetting;
+mod key_history;
+mod kv;
+mod members;
+mod pointers;
+mod range;
+mod replay;
+mod state;
+mod support;
+
+use support::*;

@@ -1,0 +1,47 @@
+//! Helpers for tests of large values, which are stored only in their change.
+
+use std::ops::Bound;
+
+use raft::eraftpb::EntryType;
+
+use crate::{
+    machine::{POINTED_BYTES, StateMachine, command},
+    proto::{Compact, command::Op, etcdserverpb::RangeRequest, outcome::Result as Is},
+    storage::{Engine, Family, Reader},
+    version::POINTERS,
+};
+
+pub fn apply<E: Engine>(machine: &mut StateMachine<E>, ops: Vec<Op>) -> Is {
+    let commands = ops.into_iter().map(super::command).collect();
+    let data = command::encode_payload_from(POINTERS, commands);
+    let next = machine.position().index + 1;
+    let entry = super::entry(next, EntryType::EntryNormal, data, vec![]);
+    let batch = machine.apply(&[entry]).unwrap();
+    super::result(&batch.entries[0].outcomes.last().unwrap().1)
+}
+
+pub fn compact(revision: u64) -> Op {
+    Op::Compact(Compact { revision })
+}
+
+pub fn large(byte: u8) -> Vec<u8> {
+    vec![byte; POINTED_BYTES]
+}
+
+/// Returns the number of rows in a family and the bytes of their values.
+pub fn stored(reader: &impl Reader, family: Family) -> (usize, usize) {
+    let rows = reader.scan(family, (Bound::Unbounded, Bound::Unbounded)).map(Result::unwrap);
+    rows.fold((0, 0), |(count, bytes), (_, row)| (count + 1, bytes + row.len()))
+}
+
+pub fn all_keys(revision: i64) -> RangeRequest {
+    RangeRequest { key: "\0".into(), range_end: "\0".into(), revision, ..RangeRequest::default() }
+}
+
+pub fn values<E: Engine>(machine: &StateMachine<E>, revision: i64) -> Vec<(String, u8, usize)> {
+    let found = machine.view().range(&all_keys(revision), u64::MAX).unwrap().unwrap().kvs;
+    let pair = |pair: KeyValue| {
+        (String::from_utf8(pair.key.to_vec()).unwrap(), pair.value[0], pair.value.len())
+    };
+    found.into_iter().map(pair).collect()
+}
