@@ -1,11 +1,8 @@
 //! IP addresses of this machine.
 
-use std::{
-    ffi::CStr,
-    fs,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr},
-    ptr,
-};
+use std::{fs, net::IpAddr};
+
+use nix::{ifaddrs::getifaddrs, net::if_::InterfaceFlags};
 
 /// IPv4 routing table; see `proc_pid_net(5)`.
 const ROUTES: &str = "/proc/net/route";
@@ -50,51 +47,15 @@ fn choose(
 
 /// Returns the addresses of all interfaces that are up, each with the interface's name.
 fn addresses() -> Vec<(String, IpAddr)> {
-    let mut first = ptr::null_mut();
-    // SAFETY: by getifaddrs(3) it stores the head of a list, which is freed below, or
-    // returns -1 and stores nothing.
-    if unsafe { libc::getifaddrs(&raw mut first) } != 0 {
-        return Vec::new();
-    }
-    let mut found = Vec::new();
-    let mut next = first.cast_const();
-    // SAFETY: each entry of the list is valid until it is freed, and the last names none.
-    while let Some(entry) = unsafe { next.as_ref() } {
-        next = entry.ifa_next;
-        let is_up = entry.ifa_flags & libc::IFF_UP.cast_unsigned() != 0;
-        // SAFETY: the address is null or belongs to the entry.
-        let address = unsafe { ip_address(entry.ifa_addr) };
-        if let Some(address) = address.filter(|_| is_up) {
-            // SAFETY: the name is a string that ends with a zero byte and belongs to the entry.
-            let name = unsafe { CStr::from_ptr(entry.ifa_name) };
-            found.push((name.to_string_lossy().into_owned(), address));
-        }
-    }
-    // SAFETY: the list came from getifaddrs, and nothing points into it any more.
-    unsafe { libc::freeifaddrs(first) };
-    found
-}
-
-/// Returns the address if it is an IP address.
-///
-/// # Safety
-/// `address` must be null or point to a complete address of the family that it names.
-unsafe fn ip_address(address: *const libc::sockaddr) -> Option<IpAddr> {
-    // SAFETY: the caller warrants it.
-    let family = unsafe { address.as_ref() }?.sa_family;
-    match i32::from(family) {
-        libc::AF_INET => {
-            // SAFETY: the family says that it is one of these.
-            let address = unsafe { address.cast::<libc::sockaddr_in>().read_unaligned() };
-            Some(Ipv4Addr::from(u32::from_be(address.sin_addr.s_addr)).into())
-        }
-        libc::AF_INET6 => {
-            // SAFETY: the family says that it is one of these.
-            let address = unsafe { address.cast::<libc::sockaddr_in6>().read_unaligned() };
-            Some(Ipv6Addr::from(address.sin6_addr.s6_addr).into())
-        }
-        _ => None,
-    }
+    let interfaces = getifaddrs().into_iter().flatten();
+    let up = interfaces.filter(|interface| interface.flags.contains(InterfaceFlags::IFF_UP));
+    up.filter_map(|interface| {
+        let address = interface.address?;
+        let ipv4 = address.as_sockaddr_in().map(|address| IpAddr::from(address.ip()));
+        let ipv6 = address.as_sockaddr_in6().map(|address| IpAddr::from(address.ip()));
+        Some((interface.interface_name, ipv4.or(ipv6)?))
+    })
+    .collect()
 }
 
 #[cfg(test)]
