@@ -22,8 +22,14 @@ fn main() {
     let version = told("CARGO_PKG_VERSION");
     let checkout = Checkout::read(Path::new(&told("CARGO_MANIFEST_DIR")));
     println!("cargo:rerun-if-changed=build.rs");
-    for file in checkout.iter().flat_map(|checkout| &checkout.moving) {
-        println!("cargo:rerun-if-changed={}", file.display());
+    // An optimised build may be shipped, so it names exactly the commit that is checked out. A
+    // development build names the commit at the last change of `src`, so a commit rebuilds nothing.
+    if told("PROFILE") == "release" {
+        for file in checkout.iter().flat_map(|checkout| &checkout.moving) {
+            println!("cargo:rerun-if-changed={}", file.display());
+        }
+    } else {
+        println!("cargo:rerun-if-changed=src");
     }
     let revision = checkout.and_then(|checkout| checkout.revision).or_else(archived);
     match revision {

@@ -83,7 +83,10 @@ async fn program_reports_its_build_revision() {
     let git = Command::new("git").current_dir(root).args(["rev-parse", "HEAD"]).output();
     match git {
         Ok(git) if git.status.success() && root.join(".git").exists() => {
-            assert_eq!(String::from_utf8_lossy(&git.stdout).trim(), revision);
+            // A development build keeps its revision until the sources change.
+            let mut kind = Command::new("git");
+            let kind = kind.current_dir(root).args(["cat-file", "-t", revision]).output();
+            assert_eq!(kind.expect("run git").stdout, b"commit\n", "{revision}");
         }
         _ => process::skipped(
             "the revision that git names",
