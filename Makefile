@@ -57,7 +57,7 @@ export PROTOC ?= /opt/homebrew/opt/protobuf@21/bin/protoc
 endif
 endif
 
-.PHONY: help run cluster build release test suites clients statements corners kubernetes products verify audit fix sim lifecycle mutants bench chaos powercut diskfaults upgrade fixtures abuse fuzz clean deps
+.PHONY: help run cluster build release test suites clients statements corners kubernetes products verify lint audit fix sim lifecycle mutants bench chaos powercut diskfaults upgrade fixtures abuse fuzz clean deps
 
 help: ## list all targets
 	@grep -E '^[a-z]+:.*##' Makefile | sed 's/:.*## /	/' | expand -t 10
@@ -119,6 +119,9 @@ verify: deps ## check formatting, lints and documentation
 	$(CARGO) clippy --workspace --all-targets --features metastore-fuzz/guided -- -D warnings
 	$(CARGO) clippy --features mutants --example mutants --tests -- -D warnings
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --no-deps --workspace --lib --examples
+
+lint: ## lint shell, JavaScript and Python files, except those in scripts/lint/exempt.txt
+	@scripts/lint/run.sh
 
 audit: ## check the dependencies against the RustSec advisories (needs the network)
 	@command -v cargo-deny >/dev/null || cargo install --locked cargo-deny

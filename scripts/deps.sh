@@ -3,7 +3,8 @@
 # for a client that tests use, and ccache so that RocksDB is compiled only once. Prints what it
 # installs, and asks no questions. Arguments add dependencies: `lint` rustfmt and clippy; `clients`
 # the third-party clients that tests run; `proof` the tools for network and disk faults, where they
-# can be installed; `guided` cargo-fuzz; `release` the tools for packages.
+# can be installed; `guided` cargo-fuzz; `release` the tools for packages; `shellcheck`, `npm` and
+# `venv` what `make lint` needs for each language.
 set -eu
 
 say() { echo "deps: $*" >&2; }
@@ -150,6 +151,13 @@ install_release() {
         apt-get install -y -q --no-install-recommends $packages
 }
 
+install_packages() {
+    have apt-get || fail "please install $*"
+    say "installing $*"
+    as_root apt-get update -q || say "apt-get update failed; trying with the lists there are"
+    as_root env DEBIAN_FRONTEND=noninteractive apt-get install -y -q --no-install-recommends "$@"
+}
+
 have cargo || fail "cargo is missing: see https://rustup.rs"
 if [ "$(uname -s)" = Darwin ]; then
     install_macos
@@ -163,5 +171,8 @@ case "${1:-}" in
     clients) install_clients ;;
     proof) install_proof ;;
     release) install_release ;;
+    shellcheck) have shellcheck || install_packages shellcheck ;;
+    npm) have npm || install_packages nodejs npm ;;
+    venv) python3 -c 'import ensurepip, venv' 2>/dev/null || install_packages python3-venv ;;
     guided) have cargo-fuzz || { say "installing cargo-fuzz"; cargo install --locked cargo-fuzz; } ;;
 esac
