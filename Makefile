@@ -181,7 +181,7 @@ bench: build ## compare three nodes with three of etcd, RUNS=n times each (use P
 clean: ## remove build output, except RocksDB's objects; keeps all data
 	rm -f "$(TARGET_DIR)/learned.profdata"
 	$(CARGO) clean -p metastore -p metastore-bench -p metastore-proto -p metastore-proof -p metastore-fuzz \
-		-p metastore-harness -p metastore-core -p metastore-ctl -p metastore-x509
+		-p metastore-harness -p metastore-client -p metastore-core -p metastore-ctl -p metastore-x509
 
 deps: # install missing build dependencies; announce the long first build
 	@scripts/deps.sh

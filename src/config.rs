@@ -20,7 +20,7 @@ use crate::error::Fatal;
 pub use addresses::Addresses;
 pub use etcd_member::{EtcdMember, derive_cluster_id, derive_member_id, member_urls};
 pub use listeners::{ClientRules, ListenAddress, Listener, Purpose, Security};
-pub use metastore_ctl::quantity::{
+pub use metastore_client::quantity::{
     parse_count, parse_duration, parse_length, parse_port_number, parse_size,
 };
 pub use place::{MEMBER, check_path, member_data, printable, stored_members};

@@ -3,6 +3,6 @@
 pub use metastore_core::error::*;
 
 /// Returns the error that ends a command whose client has failed.
-pub(crate) fn of_client(failure: metastore_bench::Failure) -> Fatal {
+pub(crate) fn of_client(failure: metastore_client::Failure) -> Fatal {
     Fatal::new(failure.what, failure.remedy)
 }

@@ -10,7 +10,7 @@ use std::{
 };
 
 use clap::{ArgAction, Args, builder::BoolishValueParser};
-use metastore_bench::{Access, Login, Tls, TlsFiles};
+use metastore_client::{Access, Login, Tls, TlsFiles};
 
 use crate::{
     config::check_path,

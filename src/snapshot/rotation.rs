@@ -6,7 +6,7 @@ use std::{
     path::PathBuf,
 };
 
-use metastore_bench::Access;
+use metastore_client::Access;
 use rustix::{
     fs::{FlockOperation, flock},
     io::Errno,

@@ -11,7 +11,7 @@ use std::{
 
 use hyper_util::rt::TokioIo;
 use indicatif::HumanBytes;
-use metastore_bench::{Access, Endpoint as Member, Pass, Protocol, Unusable};
+use metastore_client::{Access, Endpoint as Member, Pass, Protocol, Unusable};
 use sha2::{Digest, Sha256};
 use tempfile::{Builder, NamedTempFile};
 use tokio::{runtime, signal::ctrl_c};

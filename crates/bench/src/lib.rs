@@ -6,14 +6,11 @@
 //! collects.
 
 mod answer;
-mod endpoint;
-mod failure;
 mod grpc;
 mod http1;
 mod http2;
 mod keys;
 mod load;
-mod login;
 mod member;
 mod plain;
 mod plan;
@@ -21,25 +18,22 @@ mod progress;
 mod rate;
 mod report;
 mod session;
-mod socket;
 mod stats;
-mod tls;
 mod watch;
 mod watch_decode;
 mod workers;
 
 use std::time::Instant;
 
-pub use endpoint::{Access, Endpoint};
-pub use failure::{Failure, Unusable};
-pub use login::{Login, Pass};
-pub use member::Standing;
+pub use member::{Standing, answers, enable_users, move_leader, standing};
+pub use metastore_client::{
+    Access, Endpoint, Failure, Login, Pass, Protocol, Socket, Tls, TlsFiles, Unusable,
+};
 pub use plan::{Api, Options, Workload};
 pub use report::{Figures, Latencies, Report};
 pub use session::Consistency;
-pub use socket::Socket;
-pub use tls::{Protocol, Tls, TlsFiles};
 
+use metastore_client::{endpoint, failure, login, socket, tls};
 use plan::Plan;
 
 /// Runs a load. Workloads that read write the keys first, unless they exist.
@@ -84,34 +78,4 @@ fn nothing(report: &Report) -> Failure {
         format!("no request succeeded: {why}"),
         "check --endpoints, --duration and that the cluster has a leader",
     )
-}
-
-/// Returns whether a member answers a linearizable read of etcd's API at once. Such a member can
-/// also acknowledge writes.
-pub fn answers(endpoint: &str, access: &Access) -> bool {
-    Endpoint::parse(endpoint, access).is_ok_and(|endpoint| member::answers(&endpoint))
-}
-
-/// Returns a member's ID and its leader's ID; `None` when the member does not answer.
-pub fn standing(endpoint: &str, access: &Access) -> Option<Standing> {
-    Endpoint::parse(endpoint, access).ok().and_then(|endpoint| member::standing(&endpoint))
-}
-
-/// Transfers leadership to the member with this ID. Returns whether that succeeded.
-pub fn move_leader(leader: &str, to: u64, access: &Access) -> bool {
-    Endpoint::parse(leader, access).is_ok_and(|leader| member::move_leader(&leader, to))
-}
-
-/// Creates the user `root` and a user that may read and write only the keys of a run, both with
-/// this password, and enables authentication.
-///
-/// # Errors
-/// When the cluster refuses a step.
-pub fn enable_users(
-    endpoint: &str,
-    access: &Access,
-    user: &str,
-    password: &str,
-) -> Result<(), Failure> {
-    member::enable_users(&Endpoint::parse(endpoint, access)?, user, password)
 }

@@ -2,38 +2,22 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
+use metastore_client::{
+    Access, Client, Endpoint, Error, Failure, Mode, Pass, Unusable, error::local,
+};
 use metastore_proto::{
     authpb::{Permission, permission::Type},
     etcdserverpb::{
         AuthEnableRequest, AuthRoleAddRequest, AuthRoleGrantPermissionRequest, AuthUserAddRequest,
-        AuthUserGrantRoleRequest, MoveLeaderRequest, StatusRequest, StatusResponse,
+        AuthUserGrantRoleRequest, MoveLeaderRequest, RangeRequest, StatusRequest, StatusResponse,
     },
 };
-use prost::Message;
-use tokio::time::timeout;
+use tokio::runtime;
 
-use crate::{
-    Failure,
-    endpoint::Endpoint,
-    failure::{Trouble, Unusable},
-    grpc::{Client, Path},
-    http2::Connection,
-    login::Pass,
-    session::{Consistency, Session},
-    workers,
-};
+use crate::workers;
 
 /// Maximum time for a member to answer, including a leadership transfer.
 const PATIENCE: Duration = Duration::from_secs(10);
-
-const STATUS: Path = "/etcdserverpb.Maintenance/Status";
-const MOVE_LEADER: Path = "/etcdserverpb.Maintenance/MoveLeader";
-const USER_ADD: Path = "/etcdserverpb.Auth/UserAdd";
-const USER_GRANT_ROLE: Path = "/etcdserverpb.Auth/UserGrantRole";
-const ROLE_ADD: Path = "/etcdserverpb.Auth/RoleAdd";
-const ROLE_GRANT_PERMISSION: Path = "/etcdserverpb.Auth/RoleGrantPermission";
-const AUTH_ENABLE: Path = "/etcdserverpb.Auth/AuthEnable";
 
 /// Name of the user that etcd's API requires before authentication can be enabled, and of its role.
 const ROOT: &str = "root";
@@ -70,75 +54,85 @@ pub fn check(members: &[Endpoint]) -> Result<(), Failure> {
 }
 
 /// Returns whether a member answers a linearizable read.
-pub fn answers(endpoint: &Endpoint) -> bool {
-    let mut session = Session::Grpc(client(endpoint));
-    ask(async move {
-        let key = Bytes::from_static(b"bench");
-        session.get(key, Consistency::Linearizable).await.ok()
+pub fn answers(endpoint: &str, access: &Access) -> bool {
+    let request = RangeRequest { key: KEYS.0.into(), ..Default::default() };
+    // Callers time a start with this. So the member holds the read until it has a leader, which
+    // `Mode::Read` would forbid, and the client makes no pause of its own.
+    ask(endpoint, access, async |client| {
+        client.repeats = false;
+        client.call::<_, ()>(Mode::Local, "KV/Range", request).await
     })
-    .is_some()
+    .is_ok()
 }
 
-/// Returns a member's ID and its leader's ID, if the member answers.
-pub fn standing(endpoint: &Endpoint) -> Option<Standing> {
-    let mut client = client(endpoint);
-    ask(async move {
-        let answer = client.unary(STATUS, &StatusRequest::default()).await.ok()?;
-        let status = StatusResponse::decode(answer).ok()?;
-        Some(Standing { member: status.header?.member_id, leader: status.leader })
-    })
+/// Returns a member's ID and its leader's ID; `None` when the member does not answer.
+pub fn standing(endpoint: &str, access: &Access) -> Option<Standing> {
+    let status = ask(endpoint, access, async |client| {
+        client.call(Mode::Local, "Maintenance/Status", StatusRequest::default()).await
+    });
+    let status: StatusResponse = status.ok()?;
+    Some(Standing { member: status.header?.member_id, leader: status.leader })
 }
 
-/// Transfers leadership to a member. Returns whether that succeeded.
-pub fn move_leader(leader: &Endpoint, to: u64) -> bool {
-    let mut client = client(leader);
-    ask(async move {
-        let request = MoveLeaderRequest { target_id: to };
-        client.unary(MOVE_LEADER, &request).await.ok()
-    })
-    .is_some()
+/// Transfers leadership to the member with this ID. Returns whether that succeeded.
+pub fn move_leader(leader: &str, to: u64, access: &Access) -> bool {
+    let request = MoveLeaderRequest { target_id: to };
+    ask(leader, access, async |client| write(client, "Maintenance/MoveLeader", request).await)
+        .is_ok()
 }
 
-/// Creates the user `root` and a user for the clients, and enables authentication.
+/// Creates the user `root` and a user that may read and write only the keys of a run, both with
+/// this password, and enables authentication.
 ///
 /// # Errors
 /// When the cluster refuses a step.
-pub fn enable_users(endpoint: &Endpoint, user: &str, password: &str) -> Result<(), Failure> {
-    let (mut client, user, password) = (client(endpoint), user.to_owned(), password.to_owned());
-    let enabled = async move {
-        for (user, role) in [(ROOT, ROOT), (user.as_str(), user.as_str())] {
-            let (name, password) = (user.to_owned(), password.clone());
+pub fn enable_users(
+    endpoint: &str,
+    access: &Access,
+    user: &str,
+    password: &str,
+) -> Result<(), Failure> {
+    let enabled = ask(endpoint, access, async |client| {
+        for (user, role) in [(ROOT, ROOT), (user, user)] {
+            let (name, password) = (user.to_owned(), password.to_owned());
             let add = AuthUserAddRequest { name, password, ..Default::default() };
-            client.unary(USER_ADD, &add).await?;
+            write(client, "Auth/UserAdd", add).await?;
             // The role `root` always exists.
             if role != ROOT {
-                client.unary(ROLE_ADD, &AuthRoleAddRequest { name: role.to_owned() }).await?;
+                write(client, "Auth/RoleAdd", AuthRoleAddRequest { name: role.to_owned() }).await?;
                 let (key, range_end) = (KEYS.0.into(), KEYS.1.into());
                 let perm = Permission { perm_type: Type::Readwrite.into(), key, range_end };
                 let grant =
                     AuthRoleGrantPermissionRequest { name: role.to_owned(), perm: Some(perm) };
-                client.unary(ROLE_GRANT_PERMISSION, &grant).await?;
+                write(client, "Auth/RoleGrantPermission", grant).await?;
             }
             let grant = AuthUserGrantRoleRequest { user: user.to_owned(), role: role.to_owned() };
-            client.unary(USER_GRANT_ROLE, &grant).await?;
+            write(client, "Auth/UserGrantRole", grant).await?;
         }
-        client.unary(AUTH_ENABLE, &AuthEnableRequest::default()).await
-    };
-    let enabled = async move {
-        let enabled = timeout(PATIENCE, enabled).await.unwrap_or_else(|late| Err(late.into()));
-        enabled.map(drop).map_err(|trouble: Trouble| {
-            let what = format!("cannot enable authentication: {trouble}");
-            Failure::new(what, "check that the cluster has a leader and no users yet")
-        })
-    };
-    workers::run(vec![vec![enabled]], || {}).map(drop)
+        write(client, "Auth/AuthEnable", AuthEnableRequest::default()).await
+    });
+    enabled.map_err(|error| {
+        let what = format!("cannot enable authentication: {}", error.what);
+        Failure::new(what, "check that the cluster has a leader and no users yet")
+    })
 }
 
-fn client(endpoint: &Endpoint) -> Client {
-    Client::new(&Connection::new(endpoint.clone()))
+/// Sends a write whose answer has nothing of interest.
+async fn write(
+    client: &mut Client,
+    method: &str,
+    request: impl prost::Message + Clone + 'static,
+) -> Result<(), Error> {
+    client.call(Mode::Write, method, request).await
 }
 
-fn ask<T: Send + 'static>(question: impl Future<Output = Option<T>> + Send + 'static) -> Option<T> {
-    let answer = async { Ok::<_, Failure>(timeout(PATIENCE, question).await.ok().flatten()) };
-    workers::run(vec![vec![answer]], || {}).ok()?.pop()?
+/// Runs requests with a client of one member, on this thread.
+fn ask<T>(
+    endpoint: &str,
+    access: &Access,
+    requests: impl AsyncFnOnce(&mut Client) -> Result<T, Error>,
+) -> Result<T, Error> {
+    let mut client = Client::new(&[endpoint.to_owned()], access.clone(), PATIENCE)?;
+    let runtime = runtime::Builder::new_current_thread().enable_all().build();
+    runtime.map_err(local("start a runtime"))?.block_on(requests(&mut client))
 }

@@ -1,320 +1,39 @@
-//! Connection to one member at a time, with failover.
-//!
-//! Invariant: a write is sent again only after an answer that proves that it had no effect. A
-//! member has to greet before it gets a request, so a dead or frozen one is passed over without
-//! making an outcome unknown.
+//! The client of the commands: that of `metastore_client`, to which `scan` and `txn` add methods.
 
-use std::time::Duration;
+use std::ops::{Deref, DerefMut};
 
-use futures_util::{Stream, StreamExt as _, stream::BoxStream};
-use hyper_util::rt::TokioIo;
-use metastore_bench::{Access, Endpoint, Pass, Protocol, Unusable};
-use prost::Message;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
-use tonic::{
-    Request, Status, Streaming, body::Body, client::Grpc, metadata::MetadataMap, transport::Channel,
-};
-use tonic_prost::ProstCodec;
-use tower::ServiceExt as _;
-
-use crate::error::{Error, Exit, Result, Verdict};
-
-/// Pause before the members are asked again.
-pub const PAUSE: Duration = Duration::from_millis(100);
-
-/// Time for a member to greet at the first attempt, if there are others.
-const GREETING: Duration = Duration::from_secs(1);
-
-/// Interval of pings on streams. etcd closes connections that ping more often than every 5 s.
-const PING: Duration = Duration::from_secs(10);
-
-/// Maximum size of one answer to a read.
-const MAX_ANSWER: usize = 64 << 20;
-
-/// Kind of a request, which decides whether it may be repeated.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Mode {
-    /// Read that a member answers without a leader.
-    Local,
-    /// Read that needs a leader.
-    Read,
-    Write,
-}
+pub use metastore_client::client::{Mode, PAUSE};
 
 /// Client of a cluster.
-pub struct Client {
-    /// Members to ask, the current one first. Never empty.
-    endpoints: Vec<Endpoint>,
-    access: Access,
-    channel: Option<Channel>,
-    pass: Pass,
-    pub timeout: Duration,
-    /// Whether a write has succeeded.
-    pub has_written: bool,
-}
+pub struct Client(pub metastore_client::Client);
 
 impl Client {
-    pub fn new(urls: &[String], access: Access, timeout: Duration) -> Result<Self> {
-        let urls = urls.iter().flat_map(|urls| urls.split_whitespace());
-        let endpoints: Result<Vec<_>, _> = urls.map(|url| Endpoint::parse(url, &access)).collect();
-        let endpoints = endpoints.map_err(|wrong| Error::usage(wrong.what, wrong.remedy))?;
-        if endpoints.is_empty() {
-            return Err(Error::usage("--endpoints names no member", "write http://host:port"));
-        }
-        let pass = Pass::grpc();
-        Ok(Self { endpoints, access, channel: None, pass, timeout, has_written: false })
-    }
-
     /// Returns a client of the same members, for requests that run beside those of this one.
     pub fn fork(&self) -> Self {
-        self.of(self.endpoints.clone())
+        Self(self.0.fork())
     }
 
     /// Returns one client for each endpoint.
     pub fn each(&self) -> Vec<Self> {
-        self.endpoints.iter().map(|endpoint| self.of(vec![endpoint.clone()])).collect()
+        self.0.each().into_iter().map(Self).collect()
     }
 
-    /// Returns a client for the URLs that a member advertises. Never gives up TLS for them.
+    /// Returns a client for the URLs that a member advertises.
     pub fn at(&self, urls: &[String]) -> Option<Self> {
-        let parsed = urls.iter().filter_map(|url| Endpoint::parse(url, &self.access).ok());
-        let usable: Vec<_> = parsed.filter(|at| at.scheme() == self.endpoint().scheme()).collect();
-        (!usable.is_empty()).then(|| self.of(usable))
-    }
-
-    fn of(&self, endpoints: Vec<Endpoint>) -> Self {
-        let (access, pass) = (self.access.clone(), Pass::grpc());
-        Self { endpoints, access, channel: None, pass, timeout: self.timeout, has_written: false }
-    }
-
-    /// Returns the member that is being asked.
-    pub fn endpoint(&self) -> &Endpoint {
-        &self.endpoints[0]
-    }
-
-    /// Drops the connection after a wait for a person, during which the member may have gone.
-    pub fn disconnect(&mut self) {
-        self.channel = None;
-    }
-
-    /// Turns to the next member.
-    pub fn fail_over(&mut self) {
-        self.disconnect();
-        self.endpoints.rotate_left(1);
-    }
-
-    /// Returns whether a new login mends this error. The next request then logs in.
-    pub fn renews_login(&mut self, error: &str) -> bool {
-        self.pass.is_stale_after(error)
-    }
-
-    /// Returns the error for an answer that did not come in time.
-    pub fn late(&self) -> Error {
-        let what = format!("{} did not answer within {:?}", self.endpoint(), self.timeout);
-        Error::failed(what, "check `metastore status`, or raise --timeout")
-    }
-
-    /// Calls a method of etcd's API, such as `KV/Range`.
-    pub async fn call<Q, A>(&mut self, mode: Mode, method: &str, request: Q) -> Result<A>
-    where
-        Q: Message + Clone + 'static,
-        A: Message + Default + 'static,
-    {
-        let send = async |channel, metadata| {
-            let request = futures_util::stream::iter([request.clone()]).boxed();
-            let opened = open(channel, metadata, mode, method, request).await;
-            let mut answers = opened.map_err(|status| doubted(mode, method, status))?;
-            let answer = answers.message().await?;
-            answers.trailers().await?;
-            answer.ok_or_else(|| Status::internal("the answer is empty"))
-        };
-        Box::pin(self.retry(mode, send)).await
-    }
-
-    /// Opens a stream that only reads. Returns its first answer, and the stream.
-    pub async fn stream<Q, A, S>(
-        &mut self,
-        mode: Mode,
-        method: &str,
-        requests: impl Fn() -> S,
-    ) -> Result<(A, Streaming<A>)>
-    where
-        Q: Message + 'static,
-        A: Message + Default + 'static,
-        S: Stream<Item = Q> + Send + 'static,
-    {
-        let send = async |channel, metadata| {
-            let mut answers = open(channel, metadata, mode, method, requests().boxed()).await?;
-            let first = answers.message().await?;
-            Ok((first.ok_or_else(|| Status::internal("the answer is empty"))?, answers))
-        };
-        Box::pin(self.retry(mode, send)).await
-    }
-
-    /// Gets a page of metastore's HTTP API from the member that answered last. Returns `None`
-    /// after any failure, because every caller can fall back to gRPC.
-    pub async fn page(&mut self, path: &str) -> Option<http::Response<Body>> {
-        let mut request = http::Request::get(path);
-        if let Some((_, token)) = self.pass.header() {
-            request = request.header("authorization", format!("Bearer {}", token.to_str().ok()?));
-        }
-        // etcd may close the connection on such a request, so only a success keeps it.
-        let channel = self.channel.take()?;
-        let asking = channel.clone().oneshot(request.body(Body::empty()).ok()?);
-        let answer = timeout(self.timeout, asking).await.ok()?.ok()?;
-        let is_json = answer.headers().get("content-type")?.to_str().ok()?.contains("json");
-        (is_json && answer.status().is_success()).then(|| {
-            self.channel = Some(channel);
-            answer
-        })
-    }
-
-    async fn retry<A>(
-        &mut self,
-        mode: Mode,
-        send: impl AsyncFn(Channel, MetadataMap) -> Result<A, Status>,
-    ) -> Result<A> {
-        let deadline = Instant::now() + self.timeout;
-        let mut last = None;
-        loop {
-            let Ok(prepared) = timeout_at(deadline, self.prepare(mode)).await else {
-                let error = last.unwrap_or_else(|| self.late());
-                self.fail_over();
-                return Err(error);
-            };
-            let (channel, metadata) = prepared?;
-            // A write gets the whole time: giving up early would only make its outcome unknown.
-            let limit = if mode == Mode::Write { Instant::now() + self.timeout } else { deadline };
-            let failure = match timeout_at(limit, send(channel, metadata)).await {
-                Ok(Ok(answer)) => {
-                    self.has_written |= mode == Mode::Write;
-                    return Ok(answer);
-                }
-                Ok(Err(status)) => Some(status),
-                Err(_) => None,
-            };
-            last = Some(self.judge(mode, failure, last)?);
-            sleep(PAUSE).await;
-            if let Some(error) = last.take_if(|_| Instant::now() >= deadline) {
-                return Err(error);
-            }
-        }
-    }
-
-    /// Judges a failed attempt, which has no status if it timed out. Fails unless the request may
-    /// be repeated; otherwise returns the error to report when the time is up.
-    fn judge(&mut self, mode: Mode, status: Option<Status>, last: Option<Error>) -> Result<Error> {
-        let (verdict, error) = match status {
-            Some(status) if self.renews_login(status.message()) => return Ok(status.into()),
-            Some(status) => (Verdict::of(&status), status.into()),
-            None if mode == Mode::Write => (Verdict::Unknown, self.late()),
-            None => (Verdict::Unknown, last.unwrap_or_else(|| self.late())),
-        };
-        if verdict == Verdict::Refused {
-            return Err(error);
-        }
-        self.fail_over();
-        if verdict == Verdict::Unknown && mode == Mode::Write {
-            let remedy = "the write may still take effect, so check before you repeat it";
-            let what = format!("outcome unknown: {}", error.what);
-            return Err(Error::new(Exit::Unknown, what, remedy));
-        }
-        Ok(error)
-    }
-
-    /// Connects and logs in. Returns the connection and the metadata of a request.
-    async fn prepare(&mut self, mode: Mode) -> Result<(Channel, MetadataMap)> {
-        let mut channel = self.connect().await?;
-        let mut others = self.endpoints.len() - 1;
-        while self.pass.is_missing(&self.endpoints[0]) {
-            let error = match self.endpoints[0].log_in(&mut self.pass).await {
-                Ok(()) => break,
-                Err(Unusable::Unfit(wrong)) if wrong.what.contains("authentication failed") => {
-                    return Err(wrong.into());
-                }
-                Err(Unusable::Unfit(failure)) => Error::refused(&failure.what),
-                Err(Unusable::Unreachable(cause)) => Error::refused(&cause),
-            };
-            self.fail_over();
-            others = others.checked_sub(1).ok_or(error)?;
-            channel = self.connect().await?;
-        }
-        let mut headers = http::HeaderMap::new();
-        headers.extend(self.pass.header().map(|(name, token)| (name.clone(), token.clone())));
-        if mode != Mode::Local {
-            // A member without a leader then refuses at once, and surely without effect.
-            headers.insert("hasleader", http::HeaderValue::from_static("true"));
-        }
-        Ok((channel, MetadataMap::from_headers(headers)))
-    }
-
-    /// Returns a connection to the first member that greets. Goes on while some member is only
-    /// slow; the caller limits the time.
-    async fn connect(&mut self) -> Result<Channel> {
-        if let Some(channel) = &self.channel {
-            return Ok(channel.clone());
-        }
-        let count = self.endpoints.len();
-        let mut patience = if count == 1 { self.timeout } else { GREETING.min(self.timeout / 3) };
-        loop {
-            let (mut causes, mut unfit) = (Vec::new(), None);
-            for _ in 0..count {
-                match timeout(patience, dial(self.endpoint().clone())).await {
-                    Ok(Ok(channel)) => return Ok(self.channel.insert(channel).clone()),
-                    Ok(Err(Unusable::Unfit(failure))) => unfit = Some(failure),
-                    Ok(Err(Unusable::Unreachable(cause))) => {
-                        causes.push(format!("{}: {cause}", self.endpoint()));
-                    }
-                    Err(_) => {}
-                }
-                self.fail_over();
-            }
-            if let Some(failure) = unfit {
-                return Err(failure.into());
-            }
-            if causes.len() == count {
-                let what = format!("cannot connect to {}", causes.join(", nor to "));
-                return Err(Error::failed(what, "start a member, or name one with --endpoints"));
-            }
-            patience *= 2;
-        }
+        self.0.at(urls).map(Self)
     }
 }
 
-/// Makes a lost leader an unknown outcome for changes of members. Their answer lists the members,
-/// and on older servers that read can fail after the change was applied.
-fn doubted(mode: Mode, method: &str, status: Status) -> Status {
-    let is_change = mode == Mode::Write && method.starts_with("Cluster/");
-    let is_lost =
-        Verdict::of(&status) == Verdict::NotApplied && status.message().contains("leader");
-    if is_change && is_lost { Status::unknown("the leader was lost") } else { status }
+impl Deref for Client {
+    type Target = metastore_client::Client;
+
+    fn deref(&self) -> &Self::Target {
+        &self.0
+    }
 }
 
-async fn dial(endpoint: Endpoint) -> Result<Channel, Unusable> {
-    endpoint.check().await?;
-    let broken = |cause: tonic::transport::Error| Unusable::Unreachable(cause.to_string());
-    let settings = tonic::transport::Endpoint::from_shared(endpoint.to_string()).map_err(broken)?;
-    let connector = tower::service_fn(move |_: http::Uri| {
-        let endpoint = endpoint.clone();
-        async move { endpoint.connect(Protocol::Http2).await.map(TokioIo::new) }
-    });
-    let settings = settings.http2_keep_alive_interval(PING).keep_alive_timeout(PING);
-    settings.connect_with_connector(connector).await.map_err(broken)
-}
-
-async fn open<Q: Message + 'static, A: Message + Default + 'static>(
-    channel: Channel,
-    metadata: MetadataMap,
-    mode: Mode,
-    method: &str,
-    requests: BoxStream<'static, Q>,
-) -> Result<Streaming<A>, Status> {
-    // The answer to a write has no limit, because refusing it would look like a refused write.
-    let limit = if mode == Mode::Write { usize::MAX } else { MAX_ANSWER };
-    let mut grpc = Grpc::new(channel).max_decoding_message_size(limit);
-    grpc.ready().await.map_err(|cause| Status::from_error(cause.into()))?;
-    let path = format!("/etcdserverpb.{method}").parse();
-    let path = path.map_err(|_| Status::unimplemented(method))?;
-    let request = Request::from_parts(metadata, http::Extensions::new(), requests);
-    Ok(grpc.streaming(request, path, ProstCodec::<Q, A>::default()).await?.into_inner())
+impl DerefMut for Client {
+    fn deref_mut(&mut self) -> &mut Self::Target {
+        &mut self.0
+    }
 }

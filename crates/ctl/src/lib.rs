@@ -1,14 +1,13 @@
 //! The client commands of `metastore`, from `get` to `auth`.
 //!
-//! They speak etcd's gRPC API, so they work with etcd too. `client` picks a member and decides
-//! which requests may be repeated. `scan` and `watch` read keys and changes as streams, and `plan`
+//! They speak etcd's gRPC API, so they work with etcd too. The crate `metastore_client` picks a
+//! member and repeats requests. `scan` and `watch` read keys and changes as streams, and `plan`
 //! writes many keys in conditional transactions. Long lists wait in a `spool` on disk. All output
 //! goes through `output`, which escapes it. The other modules are the commands.
 
 mod args;
 mod client;
 mod edit;
-mod error;
 mod history;
 mod import;
 mod json;
@@ -20,7 +19,6 @@ mod maintenance;
 mod members;
 mod output;
 mod plan;
-pub mod quantity;
 mod scan;
 mod spool;
 mod status;
@@ -28,7 +26,8 @@ mod txn;
 mod users;
 mod watch;
 
-use metastore_bench::Access;
+pub use metastore_client::quantity;
+use metastore_client::{Access, error};
 
 pub use args::{Options, takes_raw_operands};
 pub use error::{Error, Exit};
@@ -104,7 +103,8 @@ impl Command {
         let mut runtime = tokio::runtime::Builder::new_multi_thread();
         let runtime = runtime.worker_threads(1).enable_all().build();
         let runtime = runtime.map_err(local("start a thread"))?;
-        let mut client = Client::new(&options.endpoints, access, options.timeout)?;
+        let client = metastore_client::Client::new(&options.endpoints, access, options.timeout)?;
+        let mut client = Client(client);
         let mut out = Output::new(options.output);
         let outcome = runtime.block_on(Box::pin(self.dispatch(&mut client, &mut out)));
         // A name lookup that hangs must not delay the exit.

@@ -2,11 +2,14 @@
 
 use std::{error::Error as _, fmt};
 
-use metastore_bench::Failure;
 use tonic::{Code, Status};
 
-use crate::output::{harmless, shown};
+use crate::{
+    failure::Failure,
+    text::{harmless, shown},
+};
 
+/// Result of a request or a command.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// Way in which a command ends early.
@@ -87,29 +90,34 @@ const REFUSALS: [&str; 3] = ["etcdserver: unhealthy cluster", "etcdserver: re-co
 const UNSUPPORTED: &str = "the server does not know this request";
 
 impl Error {
-    pub(crate) fn new(exit: Exit, what: impl AsRef<str>, remedy: impl AsRef<str>) -> Self {
+    /// Creates an error, and escapes its texts.
+    pub fn new(exit: Exit, what: impl AsRef<str>, remedy: impl AsRef<str>) -> Self {
         Self { exit, what: harmless(what.as_ref()), remedy: harmless(remedy.as_ref()) }
     }
 
-    pub(crate) fn failed(what: impl AsRef<str>, remedy: impl AsRef<str>) -> Self {
+    /// Returns the error of a command that failed without effect.
+    pub fn failed(what: impl AsRef<str>, remedy: impl AsRef<str>) -> Self {
         Self::new(Exit::Failed, what, remedy)
     }
 
-    pub(crate) fn usage(what: impl AsRef<str>, remedy: impl AsRef<str>) -> Self {
+    /// Returns the error for a command line that makes no sense.
+    pub fn usage(what: impl AsRef<str>, remedy: impl AsRef<str>) -> Self {
         Self::new(Exit::Usage, what, remedy)
     }
 
-    pub(crate) fn silent(code: i32) -> Self {
+    /// Returns an exit code without a message.
+    pub fn silent(code: i32) -> Self {
         Self::new(Exit::Silent(code), "", "")
     }
 
-    pub(crate) fn no_key(key: &[u8]) -> Self {
+    /// Returns the error for a key that does not exist.
+    pub fn no_key(key: &[u8]) -> Self {
         let what = format!("there is no key `{}`", shown(key));
         Self::new(Exit::Missing, what, "`metastore ls` shows the keys")
     }
 
     /// Returns the error for a server's message.
-    pub(crate) fn refused(message: &str) -> Self {
+    pub fn refused(message: &str) -> Self {
         let message = message.rsplit("etcdserver: ").next().unwrap_or(message);
         if message.contains("user name is empty") {
             return Self::failed("the cluster requires a login", "name a user with --user");
@@ -123,16 +131,18 @@ impl Error {
         }
     }
 
-    pub(crate) fn says(&self, text: &str) -> bool {
+    /// Returns whether the problem contains a text.
+    pub fn says(&self, text: &str) -> bool {
         self.what.contains(text)
     }
 
-    pub(crate) fn is_unsupported(&self) -> bool {
+    /// Returns whether the server does not know the request.
+    pub fn is_unsupported(&self) -> bool {
         self.what == UNSUPPORTED
     }
 
     /// Returns whether the request had no effect, and a smaller one may succeed.
-    pub(crate) fn is_too_large(&self) -> bool {
+    pub fn is_too_large(&self) -> bool {
         let signs = ["too many operations", "too large", "larger than", "over the limit"];
         self.exit == Exit::Failed && signs.iter().any(|sign| self.says(sign))
     }

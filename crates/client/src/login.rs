@@ -1,20 +1,19 @@
 //! User of the clients, and the token that the cluster gives for its password.
 
-use std::{fmt, pin::Pin};
+use std::{error::Error as _, fmt};
 
 use http::{HeaderName, HeaderValue, header::AUTHORIZATION};
 use metastore_proto::etcdserverpb::{AuthenticateRequest, AuthenticateResponse};
-use prost::Message;
 use tokio::sync::Mutex;
+use tonic::metadata::MetadataMap;
 
 use crate::{
+    client::{Mode, channel, unary},
     endpoint::Endpoint,
     failure::Trouble,
-    grpc::{Client, Path},
-    http2::Connection,
 };
 
-const AUTHENTICATE: Path = "/etcdserverpb.Auth/Authenticate";
+const AUTHENTICATE: &str = "Auth/Authenticate";
 
 /// Metadata of a gRPC call that holds the token.
 const TOKEN: HeaderName = HeaderName::from_static("token");
@@ -70,24 +69,17 @@ impl Login {
     }
 
     /// Asks a member for a token. Returns `None` if the cluster has no users.
-    // The client that asks may itself have to log in, so its future would contain itself.
-    fn authenticate<'a>(
-        &'a self,
-        member: &'a Endpoint,
-    ) -> Pin<Box<dyn Future<Output = Result<Option<String>, Trouble>> + Send + 'a>> {
-        Box::pin(async move {
-            let mut client = Client::new(&Connection::new(member.without_login()));
-            let request =
-                AuthenticateRequest { name: self.user.clone(), password: self.password.clone() };
-            match client.unary(AUTHENTICATE, &request).await {
-                Ok(answer) => {
-                    let answer = AuthenticateResponse::decode(answer).map_err(Trouble::broken)?;
-                    Ok(Some(answer.token))
-                }
-                Err(Trouble::Refused(why)) if why.contains(WITHOUT_USERS) => Ok(None),
-                Err(trouble) => Err(trouble),
-            }
-        })
+    async fn authenticate(&self, member: &Endpoint) -> Result<Option<String>, Trouble> {
+        let channel = channel(member.clone()).await.map_err(Trouble::Broken)?;
+        let request =
+            AuthenticateRequest { name: self.user.clone(), password: self.password.clone() };
+        match unary(channel, MetadataMap::new(), Mode::Read, AUTHENTICATE, request).await {
+            Ok(AuthenticateResponse { token, .. }) => Ok(Some(token)),
+            Err(status) if status.message().contains(WITHOUT_USERS) => Ok(None),
+            // Only errors of the transport have a source.
+            Err(status) if status.source().is_some() => Err(Trouble::broken(status.message())),
+            Err(status) => Err(Trouble::Refused(status.message().to_owned())),
+        }
     }
 }
 

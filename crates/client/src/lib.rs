@@ -1,0 +1,25 @@
+//! The one way to reach a cluster of metastore or etcd.
+//!
+//! An [`endpoint`] opens a [`socket`] to a member, with the settings of [`tls`], and [`login`]
+//! gets a token from it. [`client`] picks a member and decides which requests may be repeated.
+//! [`failure`] has the reasons why a member cannot be used, and [`error`] turns them and the
+//! answers of servers into one line with a remedy and an exit code. [`quantity`] and [`text`] read
+//! what people type and escape what they are shown.
+
+pub mod client;
+pub mod endpoint;
+pub mod error;
+pub mod failure;
+pub mod login;
+pub mod quantity;
+pub mod socket;
+pub mod text;
+pub mod tls;
+
+pub use client::{Client, Mode};
+pub use endpoint::{Access, Endpoint};
+pub use error::{Error, Exit};
+pub use failure::{Failure, Unusable};
+pub use login::{Login, Pass};
+pub use socket::Socket;
+pub use tls::{Protocol, Tls, TlsFiles};
