@@ -55,9 +55,12 @@ fn check_make(arguments: &[&str]) -> Verdict {
 
 fn check_cargo(arguments: &[&str]) -> Verdict {
     let exists = |name: &str| {
-        [format!("tests/{name}.rs"), format!("tests/{name}/main.rs")]
-            .iter()
-            .any(|path| root().join(path).exists())
+        let has = |suites: &str| {
+            [".rs", "/main.rs"]
+                .iter()
+                .any(|end| root().join(format!("{suites}/{name}{end}")).exists())
+        };
+        ["tests", "crates/core/tests", "crates/ctl/tests"].into_iter().any(has)
     };
     let unknown = arguments.windows(2).find(|pair| pair[0] == "--test" && !exists(pair[1]));
     unknown.map_or(Ok(()), |pair| Err(format!("there is no test {}", pair[1])))

@@ -280,10 +280,9 @@ impl<E: Engine> Reader for AsOf<'_, E> {
 
 #[cfg(test)]
 mod tests {
-    use std::{iter, thread};
+    use std::{iter, sync::Arc, thread};
 
     use proptest::{collection::vec, prelude::*};
-    use tokio_util::sync::CancellationToken;
 
     use super::*;
     use crate::{
@@ -451,10 +450,11 @@ mod tests {
             epoch.end(revision, 0);
         };
         write(&mut recent.clone(), 1);
-        let is_over = CancellationToken::new();
+        let writing = Arc::new(());
+        let writer = Arc::downgrade(&writing);
         let read = || {
             let mut held = 0;
-            while !is_over.is_cancelled() || held == 0 {
+            while writer.strong_count() > 0 || held == 0 {
                 for key in KEYS {
                     let read = epoch.read(|reading| {
                         let record = recent.as_of(reading).get(Family::Current, key).unwrap();
@@ -470,7 +470,7 @@ mod tests {
         thread::scope(|threads| {
             let readers = [threads.spawn(read), threads.spawn(read)];
             // The guard ends the readers even if this thread panics.
-            let ends = is_over.clone().drop_guard();
+            let ends = writing;
             let mut own = recent.clone();
             for revision in 2..5_000_u64 {
                 for key in KEYS {

@@ -1,25 +1,19 @@
 //! Tests of garbage collection after compactions: the remaining data on disk, and that members with
 //! and without it behave the same.
 
+use std::ops::Bound;
+
 use bytes::Bytes;
 use proptest::prelude::*;
 use raft::eraftpb::EntryType;
-use rand::SeedableRng as _;
-use rand_chacha::ChaCha8Rng;
 
 use super::{
-    delete, normal, put, result,
+    delete, put, result,
     support::history::{apply, compact, filled, outcome, read, stored},
 };
 use crate::{
     machine::{AppliedBatch, StateMachine, command},
-    proto::{
-        Compact, Condition, Delete, Outcome, Put, Refused,
-        command::Op,
-        etcdserverpb::{PutRequest, RangeRequest, RangeResponse},
-        mvccpb::KeyValue,
-        outcome::Result as Is,
-    },
+    proto::{Condition, Delete, Put, Refused, command::Op, etcdserverpb::PutRequest},
     storage::{Engine, Family, Reader, memory::MemoryEngine},
     version::APART,
 };

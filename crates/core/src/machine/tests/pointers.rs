@@ -1,32 +1,26 @@
 //! Tests of large records that are stored only in their changes.
 
-use std::ops::Bound;
-
 use proptest::prelude::*;
-use raft::eraftpb::EntryType;
-use tempfile::TempDir;
 
 use super::{
     founded, put,
-    support::pointers::{all_keys, apply, compact, large, stored, values},
+    support::pointers::{apply, compact, large, stored, values},
 };
 use crate::{
     machine::{
-        StateMachine, command,
+        StateMachine,
         store::{
             encode::{self, tests::any_record},
             large_values::{POINTED_BYTES, ValueResolver, point},
         },
     },
     proto::{
-        Change, Compact,
+        Change,
         command::Op,
         etcdserverpb::{PutRequest, RangeRequest},
-        mvccpb::KeyValue,
         outcome::Result as Is,
     },
     storage::{Batch, Engine, Family, Reader, keys, memory::MemoryEngine},
-    version::POINTERS,
 };
 
 #[test]

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use proptest::{collection::vec, prelude::*};
 use raft::eraftpb::Entry;
 
-use super::{add, conf_change, delete, delete_if, founded, founding, normal, put, put_if, result};
+use super::{add, conf_change, delete_if, founded, normal, put_if, result};
 use crate::{
     machine::{StateHash, StateMachine},
     proto::{

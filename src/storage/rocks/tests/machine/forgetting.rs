@@ -2,18 +2,21 @@
 
 use std::{
     fs,
+    ops::Bound,
     path::{Path, PathBuf},
 };
 
+use rand::{Rng as _, SeedableRng as _};
+use rand_chacha::ChaCha8Rng;
 use tempfile::TempDir;
 
 use super::support::{
-    history::{apply, compact, filled, range, read, stored},
+    history::{apply, compact, filled, outcome, range, read, stored},
     *,
 };
 use crate::{
     machine::StateMachine,
-    proto::Refused,
+    proto::{Refused, mvccpb::KeyValue, outcome::Result as Is},
     storage::{
         Engine, Family, Reader,
         removal::tests::wait_until_gone,

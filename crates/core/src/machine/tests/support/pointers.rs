@@ -6,7 +6,9 @@ use raft::eraftpb::EntryType;
 
 use crate::{
     machine::{POINTED_BYTES, StateMachine, command},
-    proto::{Compact, command::Op, etcdserverpb::RangeRequest, outcome::Result as Is},
+    proto::{
+        Compact, command::Op, etcdserverpb::RangeRequest, mvccpb::KeyValue, outcome::Result as Is,
+    },
     storage::{Engine, Family, Reader},
     version::POINTERS,
 };
