@@ -16,6 +16,7 @@ use metastore_core::{
     machine::{StateMachine, command},
     proto::{Command, Founder, FoundingRecord, RequestId, command::Op},
     storage::memory::MemoryEngine,
+    version::PROTOCOL,
 };
 use raft::eraftpb::{Entry, EntryType};
 
@@ -277,7 +278,7 @@ impl Runner {
         if context.tags.contains("entry") {
             return Ok(String::new());
         }
-        let data = command::encode_payload(std::mem::take(&mut self.entry));
+        let data = command::encode_payload_from(PROTOCOL.newest(), std::mem::take(&mut self.entry));
         self.log(EntryType::EntryNormal, data, vec![], context)
     }
 

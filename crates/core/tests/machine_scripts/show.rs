@@ -202,6 +202,7 @@ pub fn dump(engine: &MemoryEngine, compacted: u64) -> Answer {
                 .as_ref()
                 .map_or_else(|| "none".into(), |r| format!("\"{}\"", r.value.escape_ascii()))
         });
+        let before = if change.previous_apart { "apart".to_owned() } else { before };
         let (key, back) = (change.key.escape_ascii(), change.previous_revision);
         writeln!(out, "change {revision}.{sub} \"{key}\" {before} -> {after}, back to {back}")?;
     }
