@@ -1,4 +1,4 @@
-//! Checks the layers of the program, and the length of source files in all crates.
+//! Checks the layers of the program and of the crates, and the length of source files.
 //!
 //! The checks read lines and rely on rustfmt's layout. Clippy limits the length of functions and
 //! refuses `unwrap()`.
@@ -6,6 +6,7 @@
 use std::{
     fs,
     path::{Path, PathBuf},
+    process::Command,
 };
 
 /// Modules by layer. A module may use those in the lines above its own. Modules in the first line
@@ -21,6 +22,19 @@ const LAYERS: &[&[&str]] = &[
     &["run", "snapshot", "cert", "playground"],
     &["cli"],
 ];
+
+/// Crates by layer, without the prefix `metastore-`. A crate may use those in the lines above its own.
+/// Its tests may use any.
+const CRATE_LAYERS: &[&[&str]] = &[
+    &["proto", "x509", "harness"],
+    &["core", "client", "proof"],
+    &["ctl", "bench"],
+    &["metastore"],
+    &["fuzz"],
+];
+
+/// Crates that are commands of the program. Only the module `cli` may use them.
+const COMMAND_CRATES: [&str; 2] = ["metastore_bench", "metastore_ctl"];
 
 const MAX_FILE_LINES: usize = 600;
 const MAX_MAIN_LINES: usize = 80;
@@ -174,12 +188,51 @@ fn modules_use_only_the_layers_above_them() {
                 violations.push(format!("src/{}: {why}", source.path));
             }
         }
+        for name in COMMAND_CRATES.iter().filter(|name| user != "cli" && code.contains(**name)) {
+            violations.push(format!("src/{}: only cli may use {name}", source.path));
+        }
         let to_the_root = "super::".repeat(depth(&source.path));
         if code.contains(&to_the_root) {
             violations.push(format!("src/{}: write crate:: for {to_the_root}", source.path));
         }
     }
     assert!(violations.is_empty(), "\n{}", violations.join("\n"));
+}
+
+/// Returns the packages that a package is built from, directly or not, without those of its tests.
+fn dependencies(package: &str) -> Vec<String> {
+    let mut cargo = Command::new(env!("CARGO"));
+    cargo.args(["tree", "--frozen", "--edges=normal", "--prefix=none", "--package", package]);
+    let output = cargo.current_dir(env!("CARGO_MANIFEST_DIR")).output().expect("run cargo");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let tree = String::from_utf8_lossy(&output.stdout);
+    let names = tree.lines().skip(1).filter_map(|line| line.split(' ').next());
+    names.map(str::to_owned).collect()
+}
+
+#[test]
+fn crates_use_only_the_layers_above_them() {
+    let layer = |package: &str| {
+        let name = package.trim_start_matches("metastore-");
+        let layer = CRATE_LAYERS.iter().position(|layer| layer.contains(&name));
+        layer.unwrap_or_else(|| panic!("{package} has no layer"))
+    };
+    let packages = crates().into_iter().map(|name| format!("metastore-{name}"));
+    for user in packages.chain(["metastore".to_owned()]) {
+        let own_layer = layer(&user);
+        for used in dependencies(&user).iter().filter(|used| used.starts_with("metastore")) {
+            assert!(layer(used) < own_layer, "{user} must not use {used}");
+        }
+    }
+}
+
+#[test]
+fn the_core_has_no_database_runtime_or_network() {
+    let used = dependencies("metastore-core");
+    assert!(used.iter().any(|name| name == "raft"), "{used:?}");
+    for name in ["librocksdb-sys", "tokio", "hyper"] {
+        assert!(!used.iter().any(|used| used == name), "the core uses {name}");
+    }
 }
 
 #[test]
