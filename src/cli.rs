@@ -56,6 +56,10 @@ const MIN_RETENTION: Duration = Duration::from_secs(1);
 /// Maximum retention of periodic compaction. A longer one is probably a wrong unit.
 const MAX_RETENTION: Duration = Duration::from_secs(10 * 366 * 24 * 3600);
 
+const AFTER_SHORT_HELP: &str = "\
+Without a command, metastore runs a node: `metastore --help` lists its options.
+`metastore help COMMAND` explains a command, with an example.";
+
 const AFTER_HELP: &str = "\
 Durations are written 250ms, 5s, 1m30s or 1h; a bare number is milliseconds.
 Sizes are written 512KiB, 1.5MiB or 8GB; a bare number is bytes.
@@ -78,7 +82,9 @@ The second of three:
 
 /// A replicated key-value store you can curl, on Raft and RocksDB.
 #[derive(Debug, Clone, Parser)]
-#[command(name = "metastore", version = BUILD, max_term_width = 100, after_help = AFTER_HELP)]
+#[command(name = "metastore", version = BUILD, max_term_width = 100)]
+#[command(after_help = AFTER_SHORT_HELP, after_long_help = AFTER_HELP)]
+#[command(mut_args = |option| option.hide_short_help(true))]
 #[command(args_conflicts_with_subcommands = true, disable_help_subcommand = true)]
 pub struct Cli {
     /// Command to run instead of a node.
@@ -96,14 +102,14 @@ pub enum Command {
     /// Commands of the client.
     #[command(flatten)]
     Client(ClientCommand),
-    /// Measure the throughput and latency of a metastore or etcd cluster.
+    /// Measure the throughput and latency of metastore or etcd.
     Bench(BenchArgs),
-    /// Make certificates for TLS: a CA, and what it signs for members and clients.
+    /// Make certificates for TLS: of a CA, a member or a client.
     #[command(subcommand)]
     Cert(CertCommand),
     /// Print the completion script for a shell.
     Completions(CompletionsArgs),
-    /// Run a member with the flags and variables of etcd. A program named etcd does the same.
+    /// Run a member with etcd's flags, as a program named etcd does.
     #[command(disable_help_flag = true)]
     Etcd(EtcdArgs),
     /// Run a cluster on this machine, to try and to break.

@@ -68,6 +68,7 @@ impl Settings {
         if arguments.first().is_some_and(|program| is_etcd(program)) {
             arguments.insert(1, "etcd".into());
         }
+        spell_as_options(&mut arguments);
         // etcd's flags follow Go's rules, so they bypass clap, and so do its variables.
         let is_for_etcd = arguments.get(1).is_some_and(|command| command == "etcd");
         let unread = if is_for_etcd { arguments.split_off(2) } else { Vec::new() };
@@ -100,6 +101,7 @@ impl Settings {
         let defined = Cli::command();
         let environment: BTreeMap<_, _> = environment.into_iter().collect();
         let mut line: Vec<_> = arguments.into_iter().collect();
+        spell_as_options(&mut line);
         let (command, names) = command_of(&defined, &mut line);
         let typed = line.split_off(names);
         line.extend(typed::clean(command, typed)?);
@@ -162,6 +164,18 @@ impl Settings {
         }
         Fatal { what: format!("{} ({})", fatal.what, named.join(", ")), ..fatal }
     }
+}
+
+/// Rewrites `metastore version` and `metastore help [COMMAND]...` as the options that they stand for.
+fn spell_as_options(line: &mut Vec<OsString>) {
+    let option = match line.get(1).and_then(|word| word.to_str()).map(str::trim) {
+        Some("version") => "--version",
+        Some("help") if line.len() == 2 => "-h",
+        Some("help") => "--help",
+        _ => return,
+    };
+    line.remove(1);
+    line.push(option.into());
 }
 
 /// Returns the subcommand that a command line names, and the number of arguments before its

@@ -21,6 +21,14 @@ pub(super) fn name(id: u64) -> String {
     if id > u64::from(u32::MAX) { format!("{id:x}") } else { id.to_string() }
 }
 
+/// Returns the start of a remedy for an id whose digits name another member in hexadecimal.
+fn hexadecimal_hint(id: u64) -> String {
+    match (10..=u64::from(u32::MAX)).contains(&id) {
+        true => format!("if etcdctl printed {id}, that is hexadecimal: write 0x{id}. Otherwise "),
+        false => String::new(),
+    }
+}
+
 /// Returns a member's id with its peer URL.
 fn place(member: &Report) -> String {
     let id = member.hello.member_id;
@@ -32,18 +40,20 @@ fn place(member: &Report) -> String {
 
 /// Begins with etcd's words, because start scripts look for them.
 pub(super) fn already_bootstrapped(id: u64) -> Fatal {
+    let hint = hexadecimal_hint(id);
     let id = name(id);
     Fatal::new(
         format!("member {id} has already been bootstrapped with another data directory"),
-        format!("keep that directory if it exists; if it is lost, {REPLACE}"),
+        format!("{hint}keep that directory if it exists; if it is lost, {REPLACE}"),
     )
 }
 
 pub(super) fn removed_before(id: u64) -> Fatal {
+    let hint = hexadecimal_hint(id);
     let id = name(id);
     Fatal::new(
         format!("member {id} has already been bootstrapped and removed; ids are never reused"),
-        "add this node under a new id, then start it as the addition prints it",
+        format!("{hint}add this node under a new id, then start it as the addition prints it"),
     )
 }
 
@@ -196,4 +206,17 @@ pub(super) fn not_added(id: u64, url: &str, member: &Report) -> String {
         text += &format!("; members added but not yet started: {}", newcomers.join(", "));
     }
     text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_id_that_may_be_hexadecimal_gets_a_hint() {
+        for refuse in [removed_before, already_bootstrapped] {
+            assert!(refuse(10).remedy.contains("hexadecimal: write 0x10."));
+            assert!(!refuse(9).remedy.contains("0x") && !refuse(u64::MAX).remedy.contains("0x"));
+        }
+    }
 }

@@ -394,3 +394,37 @@ fn subcommands_ignore_the_environment_variables_of_node_options() {
     let restore = ["snapshot", "restore", "none.db"];
     assert_refused(&restore, &[("METASTORE_ID", "0")], "--id is 0 (METASTORE_ID sets --id)");
 }
+
+#[test]
+fn help_and_version_are_commands_too() {
+    for (command, option) in [
+        (&["version"][..], &["--version"][..]),
+        (&["help"], &["-h"]),
+        (&["help", "member", "add"], &["member", "add", "--help"]),
+        (&["help", "etcd"], &["etcd", "--help"]),
+    ] {
+        let output = run(command, &[]);
+        assert_eq!(output.status.code(), Some(0), "{command:?}");
+        assert_eq!(stdout(&output), stdout(&run(option, &[])));
+    }
+}
+
+#[test]
+fn the_short_help_fits_on_two_screens() {
+    let text = stdout(&run(&["-h"], &[("COLUMNS", "80")]));
+    assert!(text.lines().count() <= 48 && text.contains("metastore --help"), "{text}");
+}
+
+#[test]
+fn a_list_that_a_space_has_split_is_refused_with_the_remedy() {
+    for line in [
+        "--cluster http://127.0.0.1:1, http://127.0.0.1:2",
+        "--cluster=http://127.0.0.1:1 ,http://127.0.0.1:2",
+        "get --endpoints http://127.0.0.1:1, http://127.0.0.1:2 key",
+    ] {
+        let output = run(&Vec::from_iter(line.split(' ')), &[]);
+        let text = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(2), "{text}");
+        assert!(text.contains("space") && text.contains("quotes"), "{text}");
+    }
+}

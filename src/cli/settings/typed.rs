@@ -6,10 +6,10 @@ use std::{
     path::Path,
 };
 
-use clap::{Arg, Command};
+use clap::{Arg, Command, error::ErrorKind};
 use metastore_ctl::takes_raw_operands;
 
-use super::{value, with_value};
+use super::{Refusal, value, with_value};
 use crate::{config::printable, error::Fatal};
 
 /// Dashes that word processors and web pages insert instead of `--`.
@@ -19,8 +19,8 @@ const DASHES: &[char] = &['\u{2010}', '\u{2011}', '\u{2012}', '–', '—', '\u{
 /// Leaves unknown options unchanged, so that clap refuses them.
 ///
 /// # Errors
-/// Fails if a value contains quotes or control characters.
-pub fn clean(command: &Command, typed: Vec<OsString>) -> Result<Vec<OsString>, Fatal> {
+/// Fails if a value contains quotes or control characters, or if a space has split a list.
+pub fn clean(command: &Command, typed: Vec<OsString>) -> Result<Vec<OsString>, Refusal> {
     let mut line = Vec::new();
     let mut typed = typed.into_iter().peekable();
     while let Some(argument) = typed.next() {
@@ -37,6 +37,9 @@ pub fn clean(command: &Command, typed: Vec<OsString>) -> Result<Vec<OsString>, F
                 // If the next argument is an option, the value of this one is missing.
                 let value = attached.or_else(|| typed.next_if(|next| !is_option(next)));
                 let source = format!("--{name}");
+                if let Some((value, next)) = value.as_ref().zip(typed.peek()) {
+                    refuse_split_list(command, &source, value, next)?;
+                }
                 line.push(match value {
                     Some(value) => with_value(name, &value::clean(&source, arg, &value)?),
                     None => source.into(),
@@ -49,6 +52,27 @@ pub fn clean(command: &Command, typed: Vec<OsString>) -> Result<Vec<OsString>, F
         }
     }
     Ok(line)
+}
+
+/// Refuses a list that the shell has split at a space beside a comma, as in `--cluster A, B`.
+fn refuse_split_list(
+    command: &Command,
+    option: &str,
+    value: &OsStr,
+    next: &OsStr,
+) -> Result<(), clap::Error> {
+    let has_comma = value.as_bytes().ends_with(b",") || next.as_bytes().starts_with(b",");
+    let rest = printable(&next.to_string_lossy());
+    // A comma at the end of a list is allowed, so an operand may follow it.
+    let may_be_operand = command.get_positionals().next().is_some() && !rest.contains("://");
+    if !has_comma || may_be_operand || is_option(next) {
+        return Ok(());
+    }
+    let text = format!(
+        "the value of {option} ends at the space before `{rest}`; remove the spaces beside the \
+         commas, or put the whole list in quotes\n"
+    );
+    Err(clap::Error::raw(ErrorKind::UnknownArgument, text))
 }
 
 /// Option as it was typed.
