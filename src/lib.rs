@@ -10,8 +10,19 @@
 //! and the answer to a request. [`replica::Replica`] takes events and returns effects.
 //! [`machine::StateMachine`] takes log entries and returns outcomes. Neither has a clock, a thread,
 //! a socket or a source of randomness. The threads in [`node`] only move values: they deliver
-//! events and carry out effects. The simulator in `crates/core/tests/sim` drives the same two types over a
+//! events and carry out effects. The simulator in `crates/core` drives the same two types over a
 //! network that loses messages and over disks that lose unsynced writes.
+//!
+//! # Crates
+//!
+//! | in `crates` | job |
+//! |---|---|
+//! | `proto` | messages of the log, of peers and of etcd's API |
+//! | `core` | the deterministic core and its simulator, without RocksDB, tokio or hyper; re-exported here |
+//! | `x509` | verifies certificates by etcd's rules, for members and clients |
+//! | `client` | the one way to reach a cluster: endpoints, TLS, login, retries |
+//! | `ctl`, `bench` | the commands for people, and the load generator; only [`cli`] uses them |
+//! | `harness`, `proof`, `fuzz` | members as processes, faults for them, and bad input |
 //!
 //! # Layers
 //!
@@ -90,9 +101,9 @@
 //! # Why there are two databases
 //!
 //! The raft database is small. Every batch of it is synced (fsync), unless it only advances the
-//! commit index. The state database is synced by a write only if the write changes the members,
-//! because the log replays all others. A crash leaves its last flush: data, applied index and
-//! members of one moment. So a snapshot is a RocksDB checkpoint of the state database. It consists
+//! commit index. The state database is synced only by a write that changes the members, changes
+//! permissions that are enforced, or raises the CORRUPT alarm. The log replays all others. A crash
+//! leaves its last flush: data, applied index and members of one moment. So a snapshot is a RocksDB checkpoint of the state database. It consists
 //! of hard links, is made while the apply thread continues, and is streamed file by file. To
 //! install a snapshot, a member moves the received directory into place, and then writes one synced
 //! batch of the raft database that points at it.
