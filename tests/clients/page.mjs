@@ -168,6 +168,40 @@ async function putsOldVersionsBack() {
   assert.equal(await get("config/database"), config(5));
 }
 
+async function asksBeforeItPutsALeasedVersionBack() {
+  const leaseOf = async () => JSON.parse(await get("held?list")).lease;
+  await post("-/leases", { id: 77, ttl: 600 });
+  await put("held?lease=77", "holder");
+  await put("held", "free");
+  await visit("keys/held");
+  await click("Put this version back");
+  await see("#dialog", "This version had lease 77");
+  await confirm("Put back with the lease");
+  assert.equal(await leaseOf(), 77);
+
+  // The key gets a lease while the dialog is open.
+  await put("held", "free again");
+  await click("Refresh");
+  await see("#detail pre", "free again");
+  await page.locator("#detail li", { hasText: "version 2" }).getByText("Put this").click();
+  await see("#dialog", "Save held?");
+  await put("held?lease=77", "next holder");
+  await click("Save");
+  await see("#dialog", "This key has lease 77");
+  assert.equal(await get("held"), "next holder");
+  await click("Close");
+
+  await put("held", "free at last");
+  await send("DELETE", "-/leases/77");
+  await click("Refresh");
+  await see("#detail pre", "free at last");
+  await click("Put this version back");
+  await see("#dialog", "which has ended");
+  await confirm("Put back without a lease");
+  assert.equal(await leaseOf(), 0);
+  await send("DELETE", "held");
+}
+
 async function showsAFailureAfterItsDialogWasClosed() {
   const write = await holdSave("slow/failed");
   await click("Close");
@@ -407,6 +441,7 @@ try {
     editsAfterShowingTheDifference,
     losesARace,
     putsOldVersionsBack,
+    asksBeforeItPutsALeasedVersionBack,
     showsAFailureAfterItsDialogWasClosed,
     keepsADraftWhenAnEarlierWriteEnds,
     recognizesItsValueAfterALostAnswer,

@@ -110,17 +110,40 @@ function historyEnd(subject, revision) {
   return row;
 }
 
-function historyRow({ key, current }, { revision, version }) {
+function historyRow({ key, current }, { revision, version, lease }) {
   const read = async () => (await readKey(key, { revision })).bytes;
+  const putBack = async () => {
+    const old = { lease, isAlive: lease && (await isLeaseAlive(lease)) };
+    reviewWrite(key, current, await read(), { old });
+  };
   return el(
     "li.bar",
     el("span.grow", `Revision ${revision} `, el("span.muted", `version ${version}`)),
     button("View", async () =>
       openDialog(`${showKey(key)} at revision ${revision}`, valueView(await read())),
     ),
-    mayWrite(key) &&
-      button("Put this version back", async () => reviewWrite(key, current, await read())),
+    mayWrite(key) && button("Put this version back", putBack),
   );
+}
+
+async function isLeaseAlive(id) {
+  return (await request(`/-/leases/${id}`, { accept: [404] })).ok;
+}
+
+/**
+ * Returns the lease that an old version gets, a warning, and the name of the button that accepts
+ * it. Returns null if neither version has a lease. The rule is that of `metastore revert`.
+ */
+function leaseQuestion(current, old) {
+  const lease = current?.lease ?? (old.isAlive ? old.lease : null);
+  if (lease) {
+    const owner = current?.lease ? "This key has" : "This version had";
+    const warning = `${owner} lease ${lease}, so it may be a lock or the registration of a running program. If you put the version back, the key ends with that lease.`;
+    return { lease, warning, action: "Put back with the lease" };
+  }
+  if (!old.lease) return null;
+  const warning = `This version had lease ${old.lease}, which has ended. Without it the key never expires: if it is a lock, it is held for ever.`;
+  return { lease: null, warning, action: "Put back without a lease" };
 }
 
 /** Returns a text area and a function for its bytes, or null if a text area would alter the value. */
@@ -182,15 +205,18 @@ function openEditor(key, current) {
 
 /**
  * Shows the difference that a write makes, and writes once the user agrees. `bytes` is null for a
- * deletion. If the key is no longer `current`, shows both versions and asks again.
+ * deletion. If the key is no longer `current`, shows both versions and asks again. `old`
+ * describes the lease of a version that is put back.
  */
-function reviewWrite(key, current, bytes, { ttl, lostRace } = {}) {
+function reviewWrite(key, current, bytes, { ttl, old, lostRace } = {}) {
   const method = bytes ? "PUT" : "DELETE";
   const [header, tag] = current ? ["If-Match", `"${current.revision}"`] : ["If-None-Match", "*"];
+  const question = old && leaseQuestion(current, old);
+  const lease = question ? question.lease : current?.lease;
   let path = keyPath(key);
   if (ttl) path += `?ttl=${ttl}`;
   // A plain PUT would detach the key from its lease.
-  else if (bytes && current?.lease) path += `?lease=${current.lease}`;
+  else if (bytes && lease) path += `?lease=${lease}`;
   const write = async ({ target }) => {
     const response = await request(path, {
       method,
@@ -200,7 +226,7 @@ function reviewWrite(key, current, bytes, { ttl, lostRace } = {}) {
     });
     if (!response.ok) {
       const theirs = await readKey(key);
-      if (theirs || bytes) return reviewWrite(key, theirs, bytes, { ttl, lostRace: true });
+      if (theirs || bytes) return reviewWrite(key, theirs, bytes, { ttl, old, lostRace: true });
     }
     announce(`${bytes ? "Saved" : "Deleted"} ${showKey(key)}`);
     // A user who has closed the dialog may be typing something else by now.
@@ -223,11 +249,14 @@ function reviewWrite(key, current, bytes, { ttl, lostRace } = {}) {
     lostRace ? conflict : `${verb} ${showKey(key)}?`,
     [
       lostRace && bothVersions(current, bytes),
+      question && el("p.notice.warn", question.warning),
       breaksJson && el("p.notice.warn", "The present value is JSON, and the new one is not."),
       diffView(before, after),
       el("p.muted", el("code", curl(path, "-X", method, "-H", `${header}: ${tag}`, ...body))),
     ],
-    button(lostRace ? `${verb} anyway` : verb, write, { className: "primary" }),
+    question
+      ? button(question.action, write, { className: "danger" })
+      : button(lostRace ? `${verb} anyway` : verb, write, { className: "primary" }),
   );
 }
 
