@@ -76,34 +76,16 @@ impl NewLease {
     }
 }
 
-/// Id of a lease. An id beyond 2^53 is also given as a string, because clients that parse JSON
-/// numbers as floating point get a different number. etcd's clients choose such ids.
-#[derive(Serialize)]
-struct Id {
-    id: i64,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    id_text: Option<String>,
-}
-
-impl Id {
-    fn new(id: i64) -> Self {
-        let is_exact = id.unsigned_abs() <= MAX_RANDOM_ID.unsigned_abs();
-        Self { id, id_text: (!is_exact).then(|| id.to_string()) }
-    }
-}
-
 #[derive(Serialize)]
 struct LeaseView {
-    #[serde(flatten)]
-    id: Id,
+    id: i64,
     /// Granted TTL in seconds.
     ttl: i64,
 }
 
 #[derive(Serialize)]
 struct LeaseTimeView<'a> {
-    #[serde(flatten)]
-    id: Id,
+    id: i64,
     ttl: i64,
     /// Remaining TTL in seconds.
     remaining: i64,
@@ -135,7 +117,7 @@ pub(super) async fn grant(api: &Api, head: &Parts, body: Body) -> Result<Respons
         let outcome = api.submit(Op::GrantLease(GrantLease { id, ttl_s })).await?;
         match outcome.result {
             Some(Is::Lease(lease)) => {
-                let view = LeaseView { id: Id::new(lease.id), ttl: lease.ttl_s };
+                let view = LeaseView { id: lease.id, ttl: lease.ttl_s };
                 return Ok(json(StatusCode::CREATED, &view));
             }
             Some(Is::Refused(why)) if tries > 0 && why == i32::from(Refused::LeaseExists) => {}
@@ -163,8 +145,7 @@ pub(super) async fn list(api: &Api, head: &Parts) -> Result<Response, Refusal> {
             }
         }
         let leases = leases.into_iter();
-        let leases =
-            leases.map(|lease| LeaseView { id: Id::new(lease.id), ttl: lease.ttl_s }).collect();
+        let leases = leases.map(|lease| LeaseView { id: lease.id, ttl: lease.ttl_s }).collect();
         Ok(Ok(json(StatusCode::OK, &List { leases })))
     };
     api.read_and_keep(read).await
@@ -218,7 +199,7 @@ fn known(id: i64, time: LeaseTime) -> Result<LeaseTime, Refusal> {
 }
 
 fn time_view<'a>(id: i64, time: &LeaseTime, keys: Option<Vec<Key<'a>>>) -> LeaseTimeView<'a> {
-    LeaseTimeView { id: Id::new(id), ttl: time.granted_ttl_s, remaining: time.remaining_s, keys }
+    LeaseTimeView { id, ttl: time.granted_ttl_s, remaining: time.remaining_s, keys }
 }
 
 #[cfg(test)]
@@ -250,18 +231,6 @@ mod tests {
         ] {
             assert_eq!(parse(body), Err(code), "{body}");
         }
-    }
-
-    #[test]
-    fn ids_that_floating_point_would_round_are_also_given_as_text() {
-        let json =
-            |id| serde_json::to_string(&LeaseView { id: Id::new(id), ttl: 5 }).expect("plain");
-        assert_eq!(json((1 << 53) - 1), r#"{"id":9007199254740991,"ttl":5}"#);
-        assert_eq!(
-            json(7_587_861_023_298_500_123),
-            r#"{"id":7587861023298500123,"id_text":"7587861023298500123","ttl":5}"#
-        );
-        assert!(json(i64::MIN).contains(r#""id_text":"-9223372036854775808""#));
     }
 
     #[test]

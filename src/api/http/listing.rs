@@ -338,7 +338,7 @@ impl Lines {
     }
 
     fn line(&mut self, value: &impl Serialize) -> io::Result<()> {
-        serde_json::to_writer(&mut *self, value)?;
+        super::ids::to_writer(&mut *self, value)?;
         self.write_all(b"\n")
     }
 

@@ -4,6 +4,7 @@ mod access;
 mod body;
 mod conditions;
 mod habits;
+mod ids;
 mod keys;
 mod leases;
 mod listing;

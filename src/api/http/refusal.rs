@@ -376,7 +376,8 @@ pub(super) fn from_json<T: DeserializeOwned>(body: &[u8], example: &str) -> Resu
 
 /// Returns a value as one line of JSON.
 pub(super) fn json_line(value: &impl Serialize) -> Vec<u8> {
-    let mut line = serde_json::to_vec(value).expect("plain structs of text and numbers serialise");
+    let mut line = Vec::with_capacity(128);
+    super::ids::to_writer(&mut line, value).expect("plain structs of text and numbers serialise");
     line.push(b'\n');
     line
 }

@@ -286,7 +286,7 @@ impl Writer {
             }
             let prev = self.prev && revision > telling.compacted;
             // Writing into memory cannot fail, here and below.
-            let _ = serde_json::to_writer(&mut bytes, &ChangeView { event, prev });
+            let _ = super::ids::to_writer(&mut bytes, &ChangeView { event, prev });
             telling.next += 1;
             last = Some(revision);
             if telling.events.get(telling.next).is_none_or(|next| next.revision != revision) {
