@@ -1,8 +1,11 @@
 //! `log` and `revert`, which work back to the last compaction.
 
-use std::{cmp::Ordering, collections::HashMap};
+use std::{
+    cmp::Ordering,
+    collections::{BTreeMap, HashMap},
+};
 
-use metastore_proto::mvccpb::Event;
+use metastore_proto::mvccpb::{Event, KeyValue};
 use tokio::time::timeout;
 
 use crate::{
@@ -10,7 +13,7 @@ use crate::{
     client::Client,
     error::{Error, Result},
     lease,
-    output::{Output, keys, note},
+    output::{Output, keys, note, shown},
     plan::{Consent, Plan},
     quantity::parse_count,
     scan::{Scan, Span},
@@ -117,42 +120,112 @@ async fn window(
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct Revert {
-    /// Beginning of the keys, such as app/.
-    #[arg(required_unless_present = "all")]
-    prefix: Option<Raw>,
+    /// Key or folder. app/x selects that key and the folder app/x/, but not app/xyz.
+    #[arg(value_name = "KEY", required_unless_present = "all")]
+    name: Option<Raw>,
     /// Revision whose state comes back. To undo a change, name the revision before it.
     #[arg(long, value_name = "REVISION", value_parser = args::revision)]
     to: i64,
-    /// Revert only the key PREFIX itself.
-    #[arg(long, conflicts_with = "all")]
+    /// Revert only KEY itself.
+    #[arg(long, conflicts_with_all = ["all", "prefix"])]
     exact: bool,
+    /// Revert all keys that begin with KEY.
+    #[arg(long)]
+    prefix: bool,
     /// Revert every key of the store.
     #[arg(long)]
     all: bool,
-    /// Also put back keys whose lease has ended, without a lease.
-    #[arg(long)]
-    expired: bool,
+    #[command(flatten)]
+    leased: LeaseRule,
     #[command(flatten)]
     consent: Consent,
 }
 
+/// Options that let `revert` change keys with a lease. Such keys are locks and registrations:
+/// deleting one admits a second holder, and one that comes back without its lease stays for ever.
+#[derive(Debug, Clone, Copy, clap::Args)]
+struct LeaseRule {
+    /// Also change and delete keys with a lease, which can break a held lock. A key keeps its
+    /// present lease, or else gets its old one if that lives.
+    #[arg(long)]
+    with_leased: bool,
+    /// Also put back keys whose lease has ended. They come back without a lease, for good.
+    #[arg(long)]
+    expired: bool,
+}
+
+/// Lease that a key had at the revision that comes back.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum OldLease {
+    None,
+    Living(i64),
+    Ended,
+}
+
+/// Reason why `revert` leaves a key alone although it differs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Skip {
+    Leased,
+    Expired,
+    /// The key only begins like the name that was given.
+    OtherName,
+}
+
+impl LeaseRule {
+    /// Returns the lease that a reverted key gets, 0 for none, or why the key is left alone.
+    fn decide(self, present: i64, old: OldLease) -> Result<i64, Skip> {
+        match (present, old) {
+            (0, OldLease::None) => Ok(0),
+            (0, OldLease::Ended) if self.expired => Ok(0),
+            (0, OldLease::Ended) => Err(Skip::Expired),
+            _ if !self.with_leased => Err(Skip::Leased),
+            (0, OldLease::Living(id)) | (id, _) => Ok(id),
+        }
+    }
+}
+
+impl Skip {
+    fn explain(self, count: u64, name: &[u8]) -> String {
+        let reason = match self {
+            Self::Leased => "with a lease; see --with-leased".into(),
+            Self::Expired => "whose lease has ended; see --expired".into(),
+            Self::OtherName => {
+                format!("whose name only begins with `{}`; see --prefix", shown(name))
+            }
+        };
+        format!("left alone {} {reason}", keys(count))
+    }
+}
+
+/// Returns whether a name selects a key that begins with it. A name that ends in a separator, such
+/// as `app/` or `user:`, selects all of them.
+fn is_named(name: &[u8], key: &[u8]) -> bool {
+    name.last().is_none_or(u8::is_ascii_punctuation)
+        || key.get(name.len()).is_none_or(|next| *next == b'/')
+}
+
 impl Revert {
     pub(crate) async fn run(self, client: &mut Client, out: &mut Output) -> Result<()> {
-        let prefix = args::guarded_prefix(self.prefix, self.all)?;
-        let span = if self.exact { Span::key(prefix) } else { Span::prefix(&prefix) };
+        let name = args::guarded_prefix(self.name, self.all)?;
+        let span = if self.exact { Span::key(name.clone()) } else { Span::prefix(&name) };
         // Each scan has its own connection, so that the one that waits cannot fill its window.
         let (then_client, now_client) = (&mut client.fork(), &mut client.fork());
         let mut then = scan_past(then_client, &span, self.to).await?;
         let mut now = Scan::new(now_client, span, View::default()).await?;
         let (mut old, mut new) = (then.next(then_client).await?, now.next(now_client).await?);
-        let (mut plan, mut leases, mut skipped) = (Plan::new(self.consent)?, HashMap::new(), 0);
+        let mut plan = Plan::new(self.consent)?;
+        let mut leases = HashMap::new();
+        let mut skipped = BTreeMap::<Skip, u64>::new();
+        let mut has_selected = false;
         loop {
-            let order = match (&old, &new) {
+            let (order, key) = match (&old, &new) {
                 (None, None) => break,
-                (Some(old), Some(new)) => old.key.cmp(&new.key),
-                (Some(_), None) => Ordering::Less,
-                (None, Some(_)) => Ordering::Greater,
+                (Some(old), Some(new)) => (old.key.cmp(&new.key), (&old.key).min(&new.key)),
+                (Some(old), None) => (Ordering::Less, &old.key),
+                (None, Some(new)) => (Ordering::Greater, &new.key),
             };
+            let is_selected = self.prefix || is_named(&name, key);
+            has_selected |= is_selected;
             let (mut wanted, mut current) = (None, None);
             if order.is_le() {
                 wanted = std::mem::replace(&mut old, then.next(then_client).await?);
@@ -160,24 +233,39 @@ impl Revert {
             if order.is_ge() {
                 current = std::mem::replace(&mut new, now.next(now_client).await?);
             }
-            if wanted != current
-                && let Some(kv) = wanted.as_mut().filter(|kv| kv.lease != 0)
-                && !is_alive(client, &mut leases, kv.lease).await?
-            {
-                // A lock or a registration that came back without its lease would stay for ever.
-                if !self.expired {
-                    skipped += 1;
-                    continue;
+            if wanted.as_ref().map(content) == current.as_ref().map(content) {
+                if is_selected {
+                    plan.add(out, current, wanted)?;
                 }
-                kv.lease = 0;
+                continue;
             }
-            plan.add(out, current, wanted)?;
+            // Attaching a lease changes the key's revision, on which the plan makes its write
+            // conditional. So this decision still holds when the key is written.
+            let decision = if is_selected {
+                let old_lease = old_lease(client, &mut leases, wanted.as_ref()).await?;
+                self.leased.decide(current.as_ref().map_or(0, |kv| kv.lease), old_lease)
+            } else {
+                Err(Skip::OtherName)
+            };
+            match decision {
+                Ok(lease) => plan.add(out, current, wanted.map(|kv| KeyValue { lease, ..kv }))?,
+                Err(skip) => *skipped.entry(skip).or_default() += 1,
+            }
         }
-        if skipped > 0 {
-            note(&format!("left out {} whose lease has ended; see --expired", keys(skipped)));
+        if !has_selected && !skipped.is_empty() {
+            let what = format!("`{}` is neither a key nor a folder", shown(&name));
+            return Err(Error::usage(what, "add --prefix to revert all keys that begin with it"));
+        }
+        for (skip, count) in skipped {
+            note(&skip.explain(count, &name));
         }
         plan.apply(client, out).await
     }
+}
+
+/// Returns the parts of a key that a revert can bring back.
+fn content(kv: &KeyValue) -> (&[u8], i64) {
+    (&kv.value, kv.lease)
 }
 
 /// Starts a scan at a revision. If that is compacted, the error names the oldest one that is left.
@@ -193,14 +281,23 @@ async fn scan_past(client: &mut Client, span: &Span, revision: i64) -> Result<Sc
     }
 }
 
-async fn is_alive(client: &mut Client, known: &mut HashMap<i64, bool>, id: i64) -> Result<bool> {
-    if let Some(is_alive) = known.get(&id) {
-        return Ok(*is_alive);
+/// Returns the state of the lease of an old version. Remembers the answers in `known`.
+async fn old_lease(
+    client: &mut Client,
+    known: &mut HashMap<i64, OldLease>,
+    version: Option<&KeyValue>,
+) -> Result<OldLease> {
+    let Some(id) = version.map(|kv| kv.lease).filter(|id| *id != 0) else {
+        return Ok(OldLease::None);
+    };
+    if let Some(state) = known.get(&id) {
+        return Ok(*state);
     }
     if known.len() == KNOWN_LEASES {
         known.clear();
     }
     let is_alive = lease::inspect(client, id, false).await?.is_some();
-    known.insert(id, is_alive);
-    Ok(is_alive)
+    let state = if is_alive { OldLease::Living(id) } else { OldLease::Ended };
+    known.insert(id, state);
+    Ok(state)
 }

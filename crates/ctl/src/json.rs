@@ -5,6 +5,29 @@ use bytes::Bytes;
 use metastore_proto::mvccpb::KeyValue;
 use serde_json::{Value, json};
 
+/// Largest integer that readers who parse JSON numbers as floating point get right.
+const MAX_EXACT: u128 = (1 << 53) - 1;
+
+/// Adds the field `name_text` beside each integer `name`, at any depth, that JavaScript and jq 1.6
+/// would round. Only ids are that large.
+pub fn add_text_of_large_numbers(value: &mut Value) {
+    match value {
+        Value::Array(items) => items.iter_mut().for_each(add_text_of_large_numbers),
+        Value::Object(fields) => {
+            let mut texts = Vec::new();
+            for (name, field) in fields.iter_mut() {
+                add_text_of_large_numbers(field);
+                let integer = field.as_number().and_then(serde_json::Number::as_i128);
+                if let Some(large) = integer.filter(|integer| integer.unsigned_abs() > MAX_EXACT) {
+                    texts.push((format!("{name}_text"), large.to_string().into()));
+                }
+            }
+            fields.extend(texts);
+        }
+        _ => {}
+    }
+}
+
 /// Adds the field `name` or `name_base64` to an object.
 pub fn with(mut object: Value, name: &str, bytes: &[u8]) -> Value {
     match std::str::from_utf8(bytes) {

@@ -21,7 +21,7 @@ use crate::{
     error::{Error, Exit, Result, local},
     json, lease,
     output::{Output, confirm, is_interactive, keys, shown},
-    scan::{Span, revision_of},
+    scan::{Scan, Span, revision_of},
     txn::{guarded, unchanged},
 };
 
@@ -30,17 +30,23 @@ pub const MAX_REQUEST: u64 = 16 << 20;
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct Get {
-    /// Key to read.
+    /// Key to read, or the prefix.
     #[arg(value_name = "KEY")]
     name: Raw,
+    /// Print all keys that begin with KEY: a line with the key, then a line with its value.
+    #[arg(long)]
+    prefix: bool,
     #[command(flatten)]
     view: View,
 }
 
 impl Get {
     pub(crate) async fn run(self, client: &mut Client, out: &mut Output) -> Result<()> {
+        if self.prefix {
+            return self.print_all(client, out).await;
+        }
         let key = self.name.key()?;
-        let kv = client.get(&key, self.view).await?.ok_or_else(|| Error::no_key(&key))?;
+        let kv = client.get(&key, self.view).await?.ok_or_else(|| missing_key(&key))?;
         if out.is_json {
             return out.json(&json::pair(&kv));
         }
@@ -50,6 +56,28 @@ impl Get {
         }
         Ok(())
     }
+
+    async fn print_all(self, client: &mut Client, out: &mut Output) -> Result<()> {
+        let mut scan = Scan::new(client, Span::prefix(&self.name.0), self.view).await?;
+        while let Some(kv) = scan.next(client).await? {
+            if out.is_json {
+                out.json(&json::pair(&kv))?;
+            } else {
+                out.line(&shown(&kv.key))?;
+                out.line(&shown(&kv.value))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the error for a missing key, for commands that also take `--prefix`.
+fn missing_key(key: &[u8]) -> Error {
+    let error = Error::no_key(key);
+    if key.ends_with(b"/") {
+        return Error { remedy: "add --prefix for the keys in this folder".into(), ..error };
+    }
+    error
 }
 
 #[derive(Debug, Clone, clap::Args)]
@@ -189,7 +217,7 @@ impl Del {
             (answer.deleted.cast_unsigned(), revision_of(answer.header))
         };
         if deleted == 0 && !is_range {
-            return Err(Error::no_key(&key));
+            return Err(missing_key(&key));
         }
         let text = format!("deleted {} at revision {revision}", keys(deleted));
         out.report(&text, &json!({"deleted": deleted, "revision": revision}))

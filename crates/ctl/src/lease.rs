@@ -32,6 +32,7 @@ pub enum Lease {
         ttl: i64,
     },
     /// List the ids of all leases.
+    #[command(visible_alias = "ls")]
     List,
     /// Show the remaining time and the keys of a lease.
     Get(LeaseId),

@@ -2,7 +2,7 @@
 //!
 //! They speak etcd's gRPC API, so they work with etcd too. The crate `metastore_client` picks a
 //! member and repeats requests. `scan` and `watch` read keys and changes as streams, and `plan`
-//! writes many keys in conditional transactions. Long lists wait in a `spool` on disk. All output
+//! writes many keys in conditional transactions. Long lists wait in a `spool`. All output
 //! goes through `output`, which escapes it. The other modules are the commands.
 
 mod args;
@@ -44,6 +44,7 @@ pub enum Command {
     /// Write a key.
     Put(keys::Put),
     /// Delete a key, or all keys with a prefix.
+    #[command(visible_alias = "rm", alias = "delete")]
     Del(keys::Del),
     /// List keys and folders.
     Ls(listing::Ls),
@@ -72,6 +73,9 @@ pub enum Command {
     Status,
     /// Check that every endpoint serves linearizable reads.
     Health,
+    /// Run `health` or `status` under etcdctl's names for them.
+    #[command(subcommand)]
+    Endpoint(status::Endpoint),
     /// List and change the members.
     #[command(subcommand)]
     Member(members::Membership),
@@ -134,6 +138,7 @@ impl Command {
             Self::Lease(command) => command.run(client, out).await,
             Self::Status => status::status(client, out).await,
             Self::Health => status::health(client, out).await,
+            Self::Endpoint(command) => command.run(client, out).await,
             Self::Member(command) => command.run(client, out).await,
             Self::Leader(command) => command.run(client, out).await,
             Self::Compact(command) => command.run(client, out).await,

@@ -51,6 +51,7 @@ impl Compact {
 #[derive(Debug, Clone, PartialEq, Eq, clap::Subcommand)]
 pub enum Alarm {
     /// List the alarms, each after its member.
+    #[command(visible_alias = "ls")]
     List,
     /// Disarm all alarms, and list them.
     Disarm,

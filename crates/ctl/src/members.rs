@@ -16,6 +16,7 @@ use crate::{
 #[derive(Debug, Clone, clap::Subcommand)]
 pub enum Membership {
     /// List the members, as the asked one knows them; works without a majority.
+    #[command(visible_alias = "ls")]
     List,
     /// Add a member, and print the command that starts it.
     Add {
@@ -27,6 +28,7 @@ pub enum Membership {
         learner: bool,
     },
     /// Remove a member for good.
+    #[command(visible_alias = "rm")]
     Remove {
         /// Id or name of the member.
         member: String,

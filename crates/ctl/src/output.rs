@@ -7,7 +7,10 @@ use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 pub use metastore_client::text::{harmless, shown};
 use serde_json::Value;
 
-use crate::error::{Error, Result, local};
+use crate::{
+    error::{Error, Result, local},
+    json,
+};
 
 /// Fields that come first in a JSON line, because people look for them.
 const LEADING: [&str; 6] = ["id", "type", "key", "key_base64", "value", "value_base64"];
@@ -42,6 +45,8 @@ impl Output {
 
     /// Writes an object as one line.
     pub fn json(&mut self, object: &Value) -> Result<()> {
+        let mut object = object.clone();
+        json::add_text_of_large_numbers(&mut object);
         let mut fields: Vec<_> = object.as_object().into_iter().flatten().collect();
         fields.sort_by_key(|(name, _)| LEADING.iter().take_while(|first| *first != name).count());
         let fields = fields.iter().map(|(name, value)| format!("\"{name}\":{value}"));
@@ -112,12 +117,17 @@ pub fn is_interactive() -> bool {
     io::stdin().is_terminal()
 }
 
-/// Asks a question, and fails unless the answer is yes.
-pub fn confirm(question: &str) -> Result<()> {
-    write!(io::stderr(), "{} [y/N] ", harmless(question)).map_err(local("ask"))?;
+/// Asks a question. Returns the answer in lower case.
+pub fn ask(question: &str) -> Result<String> {
+    write!(io::stderr(), "{} ", harmless(question)).map_err(local("ask"))?;
     let mut answer = String::new();
     io::stdin().read_line(&mut answer).map_err(local("read the answer"))?;
-    match answer.trim().to_lowercase().as_str() {
+    Ok(answer.trim().to_lowercase())
+}
+
+/// Asks a question, and fails unless the answer is yes.
+pub fn confirm(question: &str) -> Result<()> {
+    match ask(&format!("{question} [y/N]"))?.as_str() {
         "y" | "yes" => Ok(()),
         _ => Err(Error::failed("nothing was changed", "answer y, or add --yes")),
     }

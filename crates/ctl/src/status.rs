@@ -30,6 +30,36 @@ const EXPIRY_WARNING_SECONDS: i64 = 30 * DAY_SECONDS;
 /// Maximum time for a single member to report its state.
 const PROBE: Duration = Duration::from_secs(3);
 
+#[derive(Debug, Clone, clap::Subcommand)]
+pub enum Endpoint {
+    /// Check that every endpoint serves linearizable reads.
+    Health {
+        /// Check the client URLs of all members instead.
+        #[arg(long)]
+        cluster: bool,
+    },
+    /// Show all members; fails without a majority or with an alarm.
+    Status {
+        /// Has no effect: all members are always shown.
+        #[arg(long)]
+        cluster: bool,
+    },
+}
+
+impl Endpoint {
+    pub(crate) async fn run(self, client: &mut Client, out: &mut Output) -> Result<()> {
+        match self {
+            Self::Health { cluster: false } => health(client, out).await,
+            Self::Health { cluster: true } => {
+                let members = members::list(client, Mode::Local).await?;
+                let clients = members.iter().flat_map(|member| client.at(&member.client_ur_ls));
+                check_health(clients.flat_map(|member| member.each()).collect(), out).await
+            }
+            Self::Status { .. } => status(client, out).await,
+        }
+    }
+}
+
 /// Returns the state of the member that answers.
 pub async fn of(client: &mut Client) -> Result<StatusResponse> {
     client.call(Mode::Local, "Maintenance/Status", ()).await
@@ -206,12 +236,16 @@ async fn serves(client: &mut Client) -> Result<()> {
 }
 
 pub async fn health(client: &Client, out: &mut Output) -> Result<()> {
+    check_health(client.each(), out).await
+}
+
+async fn check_health(clients: Vec<Client>, out: &mut Output) -> Result<()> {
     let check = async |mut client: Client| {
         let start = Instant::now();
         let error = serves(&mut client).await.err();
         (client.endpoint().to_string(), start.elapsed().as_millis(), error)
     };
-    let checks = join_all(client.each().into_iter().map(check)).await;
+    let checks = join_all(clients.into_iter().map(check)).await;
     let printed = checks.iter().try_for_each(|(url, took, error)| match error {
         None => out.report(
             &format!("{url} healthy {took}ms"),

@@ -45,9 +45,10 @@ pub enum User {
         no_password: bool,
     },
     /// Delete a user.
-    #[command(alias = "delete")]
+    #[command(alias = "delete", visible_alias = "rm")]
     Del(Named),
     /// List the users.
+    #[command(visible_alias = "ls")]
     List,
     /// List the roles of a user.
     Get(Named),
@@ -166,9 +167,10 @@ pub enum Role {
     /// Add a role.
     Add(Named),
     /// Delete a role.
-    #[command(alias = "delete")]
+    #[command(alias = "delete", visible_alias = "rm")]
     Del(Named),
     /// List the roles.
+    #[command(visible_alias = "ls")]
     List,
     /// List the permissions of a role.
     Get(Named),

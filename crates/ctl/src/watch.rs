@@ -17,7 +17,7 @@ use crate::{
     client::{Client, Mode, PAUSE},
     error::{Error, Result, Verdict},
     json,
-    output::{Output, shown, word},
+    output::{Output, note, shown, word},
     quantity::parse_count,
     scan::{Span, revision_of},
 };
@@ -180,6 +180,12 @@ impl Watch {
         let span =
             if self.prefix { Span::prefix(&self.name.0) } else { Span::key(self.name.key()?) };
         let now = client.revision(&span, View::default()).await?;
+        if !self.prefix && self.name.0.ends_with(b"/") {
+            let key = shown(&self.name.0);
+            note(&format!(
+                "watching only the key `{key}`; add --prefix for the keys in this folder"
+            ));
+        }
         let mut watcher = Watcher::new(span, self.rev.unwrap_or(now + 1));
         let mut left = self.limit.unwrap_or(usize::MAX);
         while left > 0 {

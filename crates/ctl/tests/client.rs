@@ -4,8 +4,12 @@
 mod cluster;
 #[path = "client/failures.rs"]
 mod failures;
+#[path = "client/habits.rs"]
+mod habits;
 #[path = "client/keys.rs"]
 mod keys;
+#[path = "client/safety.rs"]
+mod safety;
 
 use std::{
     io::{Read as _, Write as _},

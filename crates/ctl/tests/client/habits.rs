@@ -1,0 +1,56 @@
+//! Spellings that people bring from other tools, ids in JSON, and the help.
+
+use http::Method;
+use metastore_harness::testing::Cluster;
+
+use crate::Shell;
+
+#[tokio::test]
+async fn commands_of_etcdctl_and_the_shell_work_or_give_a_hint() {
+    let cluster = Cluster::start(1).await;
+    let sh = Shell::of(&cluster, &[1]);
+    sh.ok("$M put app/a 1; $M put app/b 'two\nlines'; $M put apple 3");
+    assert_eq!(sh.ok("$M get app/ --prefix"), "app/a\n1\napp/b\ntwo\\nlines\n");
+    assert_eq!(sh.json("$M get app/ --prefix --rev 2")["value"], "1");
+    sh.fails("$M get app/", 3, "--prefix");
+    sh.fails("$M rm app/", 3, "--prefix");
+    assert_eq!(sh.json("$M rm apple")["deleted"], 1);
+    assert_eq!(sh.ok("$M member ls"), sh.ok("$M member list"));
+    assert_eq!(sh.json("$M endpoint health")["healthy"], true);
+    assert_eq!(sh.json("$M endpoint health --cluster")["healthy"], true);
+    assert_eq!(sh.json("$M endpoint status --cluster")["role"], "leader");
+    assert!(sh.start("$M watch app/ -n 0").ends(0).1.contains("add --prefix"));
+    assert_eq!(sh.start("$M watch app/ --prefix -n 0").ends(0).1, "");
+}
+
+#[tokio::test]
+async fn large_ids_are_also_text_in_the_client_and_over_http() {
+    const ID: &str = "7587861023298500123";
+    let cluster = Cluster::start(1).await;
+    let sh = Shell::of(&cluster, &[1]);
+    let http = cluster.http(1);
+    http.expect(201, Method::POST, "/-/leases", &format!(r#"{{"ttl":600,"id":{ID}}}"#)).await;
+    assert_eq!(sh.json(&format!("$M put k v --lease {ID}"))["lease_text"], ID);
+    for command in ["get k", "ls", "export", "log", "watch k --rev 2 -n 1"] {
+        assert_eq!(sh.json(&format!("$M {command}"))["lease_text"], ID, "{command}");
+    }
+    assert_eq!(sh.json("$M export | $M import -")["created"], 0);
+    let txn = r#"{"then":[{"get":{"key":"k"}}]}"#;
+    let result = sh.json(&format!("echo '{txn}' | $M txn"));
+    assert_eq!(result["results"][0]["get"]["kvs"][0]["lease_text"], ID);
+
+    for (method, path, body) in [
+        (Method::GET, "/k?list", ""),
+        (Method::GET, "/k?list&sizes", ""),
+        (Method::POST, "/-/txn", txn),
+    ] {
+        let answer = http.expect(200, method, path, body).await.text();
+        assert!(answer.contains(&format!(r#""lease":{ID},"lease_text":"{ID}""#)), "{answer}");
+    }
+    let new = format!(r#"{{"id":{ID},"peer_url":"http://127.0.0.1:1","learner":true}}"#);
+    http.expect(201, Method::POST, "/-/members", &new).await;
+    for path in ["/-/members", "/-/cluster"] {
+        let answer = http.expect(200, Method::GET, path, "").await.text();
+        assert!(answer.contains(&format!(r#""id_text":"{ID}""#)), "{answer}");
+    }
+}
