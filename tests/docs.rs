@@ -2,6 +2,8 @@
 
 #[path = "docs/commands.rs"]
 mod commands;
+#[path = "docs/help.rs"]
+mod help;
 #[path = "docs/links.rs"]
 mod links;
 #[path = "docs/page.rs"]

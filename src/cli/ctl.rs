@@ -3,7 +3,7 @@
 use std::io::{self, Write as _};
 
 use clap::{Arg, ArgMatches, Args as _, Command, FromArgMatches, Subcommand};
-use metastore_ctl::{Exit, Options};
+use metastore_ctl::{Exit, Options, with_help};
 
 use super::ClientArgs;
 use crate::error::Fatal;
@@ -46,7 +46,7 @@ impl Subcommand for ClientCommand {
         let options: Vec<_> = shared.get_arguments().cloned().collect();
         let client = metastore_ctl::Command::augment_subcommands(Command::new("client"));
         let commands = client.get_subcommands().cloned();
-        program.subcommands(commands.map(|command| with_options(command, &options)))
+        program.subcommands(commands.map(|command| with_help(with_options(command, &options))))
     }
 
     fn augment_subcommands_for_update(program: Command) -> Command {

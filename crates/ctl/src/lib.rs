@@ -8,6 +8,7 @@
 mod args;
 mod client;
 mod edit;
+mod help;
 mod history;
 mod import;
 mod json;
@@ -31,6 +32,7 @@ use metastore_client::{Access, error};
 
 pub use args::{Options, takes_raw_operands};
 pub use error::{Error, Exit};
+pub use help::with_help;
 
 use client::Client;
 use error::{Result, local};

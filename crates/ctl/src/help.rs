@@ -1,0 +1,98 @@
+//! Examples and variables in the help of each command.
+
+use clap::{Arg, Command};
+
+/// Command lines without the program's name. Each appears in the help of the command that it runs.
+const EXAMPLES: &[&str] = &[
+    "get app/color",
+    "get app/ --prefix",
+    "put app/color blue",
+    "put app/config @config.json --if-absent",
+    "del app/color",
+    "del app/ --prefix",
+    "ls app/ -l",
+    "watch app/ --prefix",
+    "edit app/config.json",
+    "txn change.json",
+    "log app/ -n 3",
+    "revert app/ --to 41 --dry-run",
+    "du app/ --depth 2",
+    "export app/ > app.jsonl",
+    "import app.jsonl --dry-run",
+    "lock jobs/backup --ttl 15s --wait 1m -- ./backup.sh",
+    "lease grant 60s",
+    "lease list",
+    "lease get 7",
+    "lease renew 7",
+    "lease keep-alive 7",
+    "lease revoke 7",
+    "status --endpoints http://127.0.0.1:2379",
+    "health --timeout 2s",
+    "endpoint health --cluster",
+    "endpoint status",
+    "member list",
+    "member add http://127.0.0.1:42379",
+    "member remove 4",
+    "member promote 4",
+    "member update 4 http://127.0.0.1:52379",
+    "member replace 3",
+    "leader",
+    "leader 2",
+    "compact --keep 10000",
+    "alarm list",
+    "alarm disarm",
+    "user add alice",
+    "user del alice",
+    "user list",
+    "user get alice",
+    "user passwd alice",
+    "user grant alice app",
+    "user revoke alice app",
+    "role add app",
+    "role del app",
+    "role list",
+    "role get app",
+    "role grant app readwrite app/ --prefix",
+    "role revoke app app/ --prefix",
+    "auth enable",
+    "auth disable --user root",
+    "auth status",
+];
+
+/// Options that `-h` leaves to `--help`, so that it fits on two screens.
+const IN_LONG_HELP_ONLY: [&str; 6] =
+    ["cacert", "cert", "key", "user", "password", "insecure-skip-tls-verify"];
+
+/// Adds examples and the names of variables to the help of a command and of its subcommands. The
+/// command must have all its options.
+pub fn with_help(command: Command) -> Command {
+    extend(command, "")
+}
+
+fn extend(command: Command, parents: &str) -> Command {
+    let path = format!("{parents}{} ", command.get_name());
+    let mut text = String::from("Examples:");
+    for example in EXAMPLES.iter().filter(|example| format!("{example} ").starts_with(&path)) {
+        text.push_str(&format!("\n  metastore {example}"));
+    }
+    let variables: Vec<_> = variables(&command).collect();
+    if !variables.is_empty() {
+        text.push_str("\n\nVariables for the options of the same names: ");
+        text.push_str(&variables.join(", "));
+    }
+    let is_long_only =
+        |arg: &Arg| arg.get_long().is_some_and(|long| IN_LONG_HELP_ONLY.contains(&long));
+    let has_more = command.get_arguments().any(is_long_only);
+    let hint = if has_more { "\n\n--help adds the options for TLS and the login." } else { "" };
+    command
+        .after_help(format!("{text}{hint}"))
+        .after_long_help(text)
+        .mut_args(|arg| if is_long_only(&arg) { arg.hide_short_help(true) } else { arg })
+        .mut_subcommands(|inner| extend(inner, &path))
+}
+
+/// Returns the variables of a command. A group has those of its first subcommand.
+fn variables(command: &Command) -> impl Iterator<Item = &str> {
+    let innermost = command.get_subcommands().next().unwrap_or(command);
+    innermost.get_arguments().filter_map(|arg| arg.get_env()?.to_str())
+}

@@ -1,0 +1,45 @@
+//! Checks the help of the client's commands.
+
+use std::ffi::OsString;
+
+use clap::{Command, CommandFactory as _, Subcommand as _};
+use metastore::cli::{Cli, Settings};
+
+/// Lines of two screens of 80 columns.
+const MAX_LINES: usize = 48;
+
+fn check(command: &Command, parents: &str) {
+    let path = format!("{parents} {}", command.get_name());
+    let help = command.clone().term_width(80).render_help().to_string();
+    assert!(help.lines().count() <= MAX_LINES, "{help}");
+    assert!(help.contains("METASTORE_ENDPOINTS"), "{help}");
+    for variable in command.get_arguments().filter_map(|arg| arg.get_env()?.to_str()) {
+        assert!(help.contains(variable), "{variable} is missing in {help}");
+    }
+    let examples: Vec<_> =
+        help.lines().filter(|line| line.starts_with(&format!("  {path}"))).collect();
+    assert!(!examples.is_empty(), "no example in {help}");
+    for example in examples {
+        let words = example.split_whitespace().take_while(|word| *word != ">");
+        let parsed = Settings::read(words.map(OsString::from), []);
+        assert!(
+            parsed.as_ref().is_ok_and(|settings| settings.warnings.is_empty()),
+            "{example}: {parsed:?}"
+        );
+    }
+    for inner in command.get_subcommands() {
+        check(inner, &path);
+    }
+}
+
+#[test]
+fn help_of_each_client_command_is_short_and_has_variables_and_examples_that_parse() {
+    let program = Cli::command();
+    let is_of_client =
+        |command: &&Command| metastore_ctl::Command::has_subcommand(command.get_name());
+    let commands: Vec<_> = program.get_subcommands().filter(is_of_client).collect();
+    assert!(!commands.is_empty());
+    for command in commands {
+        check(command, "metastore");
+    }
+}
