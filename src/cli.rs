@@ -61,7 +61,7 @@ Without a command, metastore runs a node: `metastore --help` lists its options.
 `metastore help COMMAND` explains a command, with an example.";
 
 const AFTER_HELP: &str = "\
-Durations are written 250ms, 5s, 1m30s or 1h; a bare number is milliseconds.
+Durations are written 250ms, 5s, 1m30s, 1h or 7d; a bare number is milliseconds.
 Sizes are written 512KiB, 1.5MiB or 8GB; a bare number is bytes.
 
 Every option can also come from the environment: METASTORE_DATA_DIR for

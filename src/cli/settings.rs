@@ -5,6 +5,7 @@
 //! the values before clap parses them. A new option needs no code here: the `env` attribute of its
 //! definition names the variable, and no other module reads the environment.
 
+mod durations;
 mod typed;
 mod value;
 mod variables;
@@ -30,7 +31,7 @@ use crate::error::Fatal;
 pub struct Settings {
     /// Parsed options and command.
     pub cli: Cli,
-    /// Warnings about variables that look like options but are unknown, one line for each.
+    /// Warnings about unknown variables and about durations without a unit, one line for each.
     pub warnings: Vec<String>,
     /// Options that were set by the environment, each with its variable.
     from_environment: Vec<(String, String)>,
@@ -131,8 +132,13 @@ impl Settings {
             matches = parsed.map_err(|error| named(error, variable))?;
             from_environment.push((format!("--{option}"), variable.to_owned()));
         }
+        let slips = durations::slips(command, innermost(&matches));
         let cli = Cli::from_arg_matches_mut(&mut matches).map_err(|e| e.format(&mut parser))?;
-        let warnings = variables::unknown(&known_variables(&defined), &environment);
+        let mut warnings = variables::unknown(&known_variables(&defined), &environment);
+        // A node and the load generator judge their durations themselves.
+        if !matches!(cli.command, None | Some(super::Command::Bench(_))) {
+            warnings.extend(slips);
+        }
         Ok(Self { cli, warnings, from_environment })
     }
 

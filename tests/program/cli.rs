@@ -146,7 +146,7 @@ fn command_line_syntax_errors_exit_with_code_2() {
         &["--join", "perhaps"],
         &["--snapshot-count", "1.5"],
         &["--heartbeat-interval", "100 ns"],
-        &["--election-timeout", "1d"],
+        &["--election-timeout", "1w"],
         &["--request-timeout", "-5s"],
         &["--max-request-bytes", "1XB"],
         &["--data-dir", "--id", "1"],

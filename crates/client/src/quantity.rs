@@ -10,6 +10,7 @@ const DURATIONS: &[(&[&str], u64)] = &[
     (&["s", "sec", "secs", "second", "seconds"], 1_000),
     (&["m", "min", "mins", "minute", "minutes"], 60_000),
     (&["h", "hr", "hrs", "hour", "hours"], 3_600_000),
+    (&["d", "day", "days"], 86_400_000),
     (&[""], 1),
 ];
 
@@ -35,13 +36,13 @@ const COUNTS: &[(&[&str], u64)] = &[(&["k"], 1_000), (&["m"], 1_000_000), (&[""]
 /// the result.
 const MAX_FRACTION_DIGITS: usize = 12;
 
-/// Parses a duration in whole milliseconds: `250ms`, `1.5s`, `1m30s`, `1h 30m`, or a bare number of
+/// Parses a duration in whole milliseconds: `250ms`, `1.5s`, `1m30s`, `1h 30m`, `7d`, or a bare number of
 /// milliseconds.
 ///
 /// # Errors
 /// Returns a hint on how to write a duration if the text is not one.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
-    let wrong = || "write it like 250ms, 5s, 1m30s or 1h".to_owned();
+    let wrong = || "write it like 250ms, 5s, 1m30s, 1h or 7d".to_owned();
     let mut rest = text.trim();
     let mut millis = 0_u64;
     let mut is_first = true;
@@ -159,6 +160,8 @@ mod tests {
             ("0.25s", 250),
             ("10m", 600_000),
             ("1h", 3_600_000),
+            ("7d", 604_800_000),
+            ("1 Day 12h", 129_600_000),
             ("100", 100),
             ("0", 0),
             ("0s", 0),
@@ -181,7 +184,7 @@ mod tests {
             "ms",
             "-1s",
             "+1s",
-            "1d",
+            "1w",
             "1us",
             "1.",
             "1.s",

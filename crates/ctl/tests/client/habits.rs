@@ -54,3 +54,21 @@ async fn large_ids_are_also_text_in_the_client_and_over_http() {
         assert!(answer.contains(&format!(r#""id_text":"{ID}""#)), "{answer}");
     }
 }
+
+#[tokio::test]
+async fn a_bare_number_below_a_second_warns_and_days_are_a_unit() {
+    let cluster = Cluster::start_with(1, &[("--auto-compaction-retention", "7d")]).await;
+    let sh = Shell::of(&cluster, &[1]);
+    let warnings = |line: &str| String::from_utf8(sh.start(line).output().stderr).expect("UTF-8");
+    let slip = warnings("$M lock l --ttl 300 --wait 30 -- true");
+    assert!(slip.contains("--wait 30 is 30 milliseconds; write 30s"), "{slip}");
+    assert!(!slip.contains("--ttl"), "{slip}");
+    assert!(warnings("METASTORE_TIMEOUT=' 5' $M ls").contains("write 5s"));
+    for wait in ["0", "30ms", "1000", "7d"] {
+        assert!(
+            !warnings(&format!("$M lock l --wait {wait} -- true")).contains("warning"),
+            "{wait}"
+        );
+    }
+    assert_eq!(sh.json("$M lease grant 7d")["ttl"], 604_800);
+}
