@@ -27,8 +27,6 @@ async fn member(port: Port, id: u64) -> Option<Value> {
 fn fields(object: &Value) -> Vec<&str> {
     let mut fields: Vec<_> =
         object.as_object().expect("an object").keys().map(String::as_str).collect();
-    // Whether an id has a text depends on its size.
-    fields.retain(|name| !name.ends_with("_text"));
     fields.sort_unstable();
     fields
 }

@@ -61,8 +61,6 @@ async fn status_has_every_documented_field_and_follows_the_log() {
     let port = server.port();
     let before = port.get("/-/status").await.is(200).json();
     let mut fields: Vec<_> = before.as_object().expect("an object").keys().cloned().collect();
-    // Whether an id has a text depends on its size.
-    fields.retain(|name| !name.ends_with("_text"));
     fields.sort_unstable();
     assert_eq!(
         fields,
