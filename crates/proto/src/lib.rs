@@ -7,10 +7,15 @@
 mod keys;
 #[warn(missing_docs, clippy::all)]
 mod members;
+#[warn(missing_docs, clippy::all)]
+mod prefix;
+#[warn(missing_docs, clippy::all)]
+pub mod txn_json;
 
 pub use keys::{End, KeyRange};
 pub use members::split_urls;
 pub use metastore::v1::*;
+pub use prefix::prefix_range;
 
 pub mod metastore {
     pub mod v1 {

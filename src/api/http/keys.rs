@@ -17,7 +17,6 @@ use super::{
     conditions::{Conditions, Verdict},
     habits, keeping, leases, listing,
     options::{Consistency, Options},
-    prefix::prefix_range,
     refusal::{Refusal, etag, json},
     response::{REVISION, bodiless},
     watching,
@@ -31,6 +30,7 @@ use crate::{
         etcdserverpb::{DeleteRangeRequest, RangeRequest},
         mvccpb::KeyValue,
         outcome::Result as Is,
+        prefix_range,
     },
     storage::rocks::RocksEngine,
 };

@@ -35,7 +35,6 @@ use super::{
     Api, RouteLabel,
     options::{Consistency, Options},
     pair::{Folder, JsonPair, SizedPair},
-    prefix::prefix_range,
     refusal::Refusal,
     response::{JSON_LINES, REVISION},
 };
@@ -45,7 +44,7 @@ use crate::{
     error::Fatal,
     machine::{PairRef, View},
     node::Handle,
-    proto::{Refused, etcdserverpb::RangeRequest},
+    proto::{Refused, etcdserverpb::RangeRequest, prefix_range},
     storage::rocks::RocksEngine,
 };
 use axum::http::request::Parts;

@@ -13,7 +13,6 @@ mod operations;
 mod options;
 mod pages;
 mod pair;
-mod prefix;
 mod refusal;
 mod response;
 mod scrape;

@@ -3,11 +3,9 @@
 
 use std::fmt;
 
-use base64::{Engine as _, display::Base64Display, engine::general_purpose::STANDARD};
-use bytes::Bytes;
+use base64::{display::Base64Display, engine::general_purpose::STANDARD};
 use serde::{Serialize, Serializer, ser::SerializeMap};
 
-use super::refusal::Refusal;
 use crate::{machine::PairRef, proto::KeyRecord};
 
 /// Writes bytes into a JSON object without copying them.
@@ -34,29 +32,6 @@ impl fmt::Display for Base64<'_> {
 impl Serialize for Base64<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_str(self)
-    }
-}
-
-/// Returns the bytes that a client gave as text or as base64, or `None` if it gave neither.
-pub(super) fn given(
-    name: &str,
-    text: Option<String>,
-    base64: Option<String>,
-) -> Result<Option<Bytes>, Refusal> {
-    match (text, base64) {
-        (None, None) => Ok(None),
-        (Some(text), None) => Ok(Some(text.into())),
-        (None, Some(base64)) => match STANDARD.decode(base64) {
-            Ok(bytes) => Ok(Some(bytes.into())),
-            Err(error) => Err(Refusal::bad_request(
-                "invalid_base64",
-                format!("{name}_base64 is not base64 with padding: {error}"),
-            )),
-        },
-        (Some(_), Some(_)) => Err(Refusal::bad_request(
-            "invalid_json",
-            format!("both {name} and {name}_base64 are given; give one"),
-        )),
     }
 }
 
@@ -155,18 +130,5 @@ mod tests {
              \"mod_revision\":3,\"version\":2,\"lease\":-5}"
         );
         assert!(!json(kv(b"k", b"v"), true).contains("value"));
-    }
-
-    #[test]
-    fn bytes_are_given_as_text_or_as_base64() {
-        let text = |text: &str| Some(text.to_owned());
-        assert_eq!(given("key", None, None), Ok(None));
-        assert_eq!(given("key", text("a/w=="), None), Ok(Some("a/w==".into())));
-        assert_eq!(given("key", None, text("/w==")), Ok(Some(Bytes::from_static(b"\xff"))));
-        for wrong in ["/w", "_w==", "/w==\n", "%", "/x=="] {
-            let refusal = given("key", None, text(wrong)).expect_err(wrong);
-            assert_eq!(refusal.code(), "invalid_base64", "{wrong}");
-        }
-        assert_eq!(given("key", text("a"), text("/w==")).expect_err("both").code(), "invalid_json");
     }
 }

@@ -24,7 +24,6 @@ use super::{
     Api, RouteLabel,
     options::Options,
     pair::{entry, record},
-    prefix::prefix_range,
     refusal::Refusal,
     response::{JSON_LINES, REVISION},
 };
@@ -35,7 +34,7 @@ use crate::{
         budget::{Exhausted, Reservation, Resource, WatchPlace},
     },
     node::{Handle, WatchControl, WatchNotices},
-    proto::{KeyRecord, Refused},
+    proto::{KeyRecord, Refused, prefix_range},
     watch::{Event, Events, Notice, Spec},
 };
 

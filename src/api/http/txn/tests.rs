@@ -1,8 +1,14 @@
 //! Transactions as clients write them, and their answers.
 
+use bytes::Bytes;
+
 use super::*;
 use crate::proto::{
-    etcdserverpb::{DeleteRangeResponse, PutResponse, RangeResponse, ResponseHeader},
+    etcdserverpb::{
+        Compare, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest,
+        RangeResponse, ResponseHeader,
+        compare::{CompareResult, CompareTarget, TargetUnion},
+    },
     mvccpb::KeyValue,
 };
 
@@ -112,6 +118,11 @@ fn malformed_transactions_are_refused_with_an_error_code() {
         (r#"{"compare":[{"key":"a","is":"==","value":"1"}]}"#, "invalid_json"),
         (r#"{"then":[{"get":{"key":"a","key_base64":"YQ=="}}]}"#, "invalid_json"),
         (r#"{"then":[{"get":{"key_base64":"?"}}]}"#, "invalid_base64"),
+        (r#"{"then":[{"get":{"key_base64":"/w"}}]}"#, "invalid_base64"),
+        (r#"{"then":[{"get":{"key_base64":"_w=="}}]}"#, "invalid_base64"),
+        (r#"{"then":[{"get":{"key_base64":"/x=="}}]}"#, "invalid_base64"),
+        (r#"{"then":[{"get":{"key_base64":"/w==\n"}}]}"#, "invalid_base64"),
+        (r#"{"compare":[],"compare":[]}"#, "invalid_json"),
         (r#"{"then":[{"get":{}}]}"#, "invalid_txn"),
         (r#"{"then":[{"get":{"key":""}}]}"#, "empty_key"),
         (r#"{"then":[{"delete":{"key":"","prefix":true}}]}"#, "empty_key"),

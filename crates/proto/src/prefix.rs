@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 /// Returns the range of the keys with this prefix: the first key, and the end in etcd's `range_end`
 /// convention.
-pub(super) fn prefix_range(prefix: &Bytes) -> (Bytes, Bytes) {
+pub fn prefix_range(prefix: &Bytes) -> (Bytes, Bytes) {
     const ZERO: Bytes = Bytes::from_static(&[0]);
     if prefix.is_empty() {
         return (ZERO, ZERO);
