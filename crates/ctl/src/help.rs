@@ -19,6 +19,7 @@ const EXAMPLES: &[&str] = &[
     "du app/ --depth 2",
     "export app/ > app.jsonl",
     "import app.jsonl --dry-run",
+    "import settings.yaml --prefix app/ --prune",
     "lock jobs/backup --ttl 15s --wait 1m -- ./backup.sh",
     "lease grant 60s",
     "lease list",

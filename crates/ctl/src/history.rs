@@ -1,9 +1,6 @@
 //! `log` and `revert`, which work back to the last compaction.
 
-use std::{
-    cmp::Ordering,
-    collections::{BTreeMap, HashMap},
-};
+use std::cmp::Ordering;
 
 use metastore_proto::mvccpb::{Event, KeyValue};
 use tokio::time::timeout;
@@ -12,7 +9,7 @@ use crate::{
     args::{self, Raw, View},
     client::Client,
     error::{Error, Result},
-    lease,
+    leased::{LeaseGuard, LeaseRule},
     output::{Output, keys, note, shown},
     plan::{Consent, Plan},
     quantity::parse_count,
@@ -30,9 +27,6 @@ const FIRST_WINDOW: i64 = 256;
 
 /// Bytes of a value that a line of the log shows.
 const WIDTH: usize = 100;
-
-/// Maximum number of leases whose state `revert` remembers.
-const KNOWN_LEASES: usize = 10_000;
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct Log {
@@ -141,62 +135,6 @@ pub struct Revert {
     consent: Consent,
 }
 
-/// Options that let `revert` change keys with a lease. Such keys are locks and registrations:
-/// deleting one admits a second holder, and one that comes back without its lease stays for ever.
-#[derive(Debug, Clone, Copy, clap::Args)]
-struct LeaseRule {
-    /// Also change and delete keys with a lease, which can break a held lock. A key keeps its
-    /// present lease, or else gets its old one if that lives.
-    #[arg(long)]
-    with_leased: bool,
-    /// Also put back keys whose lease has ended. They come back without a lease, for good.
-    #[arg(long)]
-    expired: bool,
-}
-
-/// Lease that a key had at the revision that comes back.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum OldLease {
-    None,
-    Living(i64),
-    Ended,
-}
-
-/// Reason why `revert` leaves a key alone although it differs.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Skip {
-    Leased,
-    Expired,
-    /// The key only begins like the name that was given.
-    OtherName,
-}
-
-impl LeaseRule {
-    /// Returns the lease that a reverted key gets, 0 for none, or why the key is left alone.
-    fn decide(self, present: i64, old: OldLease) -> Result<i64, Skip> {
-        match (present, old) {
-            (0, OldLease::None) => Ok(0),
-            (0, OldLease::Ended) if self.expired => Ok(0),
-            (0, OldLease::Ended) => Err(Skip::Expired),
-            _ if !self.with_leased => Err(Skip::Leased),
-            (0, OldLease::Living(id)) | (id, _) => Ok(id),
-        }
-    }
-}
-
-impl Skip {
-    fn explain(self, count: u64, name: &[u8]) -> String {
-        let reason = match self {
-            Self::Leased => "with a lease; see --with-leased".into(),
-            Self::Expired => "whose lease has ended; see --expired".into(),
-            Self::OtherName => {
-                format!("whose name only begins with `{}`; see --prefix", shown(name))
-            }
-        };
-        format!("left alone {} {reason}", keys(count))
-    }
-}
-
 /// Returns whether a name selects a key that begins with it. A name that ends in a separator, such
 /// as `app/` or `user:`, selects all of them.
 fn is_named(name: &[u8], key: &[u8]) -> bool {
@@ -214,8 +152,8 @@ impl Revert {
         let mut now = Scan::new(now_client, span, View::default()).await?;
         let (mut old, mut new) = (then.next(then_client).await?, now.next(now_client).await?);
         let mut plan = Plan::new(self.consent)?;
-        let mut leases = HashMap::new();
-        let mut skipped = BTreeMap::<Skip, u64>::new();
+        let mut guard = LeaseGuard::new(self.leased);
+        let mut other_names = 0;
         let mut has_selected = false;
         loop {
             let (order, key) = match (&old, &new) {
@@ -239,25 +177,24 @@ impl Revert {
                 }
                 continue;
             }
-            // Attaching a lease changes the key's revision, on which the plan makes its write
-            // conditional. So this decision still holds when the key is written.
-            let decision = if is_selected {
-                let old_lease = old_lease(client, &mut leases, wanted.as_ref()).await?;
-                self.leased.decide(current.as_ref().map_or(0, |kv| kv.lease), old_lease)
-            } else {
-                Err(Skip::OtherName)
-            };
-            match decision {
-                Ok(lease) => plan.add(out, current, wanted.map(|kv| KeyValue { lease, ..kv }))?,
-                Err(skip) => *skipped.entry(skip).or_default() += 1,
+            if !is_selected {
+                other_names += 1;
+                continue;
+            }
+            let present_lease = current.as_ref().map_or(0, |kv| kv.lease);
+            let old_lease = wanted.as_ref().map_or(0, |kv| kv.lease);
+            if let Some(lease) = guard.decide(client, present_lease, old_lease).await? {
+                plan.add(out, current, wanted.map(|kv| KeyValue { lease, ..kv }))?;
             }
         }
-        if !has_selected && !skipped.is_empty() {
+        if !has_selected && other_names > 0 {
             let what = format!("`{}` is neither a key nor a folder", shown(&name));
             return Err(Error::usage(what, "add --prefix to revert all keys that begin with it"));
         }
-        for (skip, count) in skipped {
-            note(&skip.explain(count, &name));
+        guard.note_skipped();
+        if other_names > 0 {
+            let reason = format!("whose name only begins with `{}`", shown(&name));
+            note(&format!("left alone {} {reason}; see --prefix", keys(other_names)));
         }
         plan.apply(client, out).await
     }
@@ -279,25 +216,4 @@ async fn scan_past(client: &mut Client, span: &Span, revision: i64) -> Result<Sc
         }
         outcome => outcome,
     }
-}
-
-/// Returns the state of the lease of an old version. Remembers the answers in `known`.
-async fn old_lease(
-    client: &mut Client,
-    known: &mut HashMap<i64, OldLease>,
-    version: Option<&KeyValue>,
-) -> Result<OldLease> {
-    let Some(id) = version.map(|kv| kv.lease).filter(|id| *id != 0) else {
-        return Ok(OldLease::None);
-    };
-    if let Some(state) = known.get(&id) {
-        return Ok(*state);
-    }
-    if known.len() == KNOWN_LEASES {
-        known.clear();
-    }
-    let is_alive = lease::inspect(client, id, false).await?.is_some();
-    let state = if is_alive { OldLease::Living(id) } else { OldLease::Ended };
-    known.insert(id, state);
-    Ok(state)
 }

@@ -14,6 +14,7 @@ mod import;
 mod json;
 mod keys;
 mod lease;
+mod leased;
 mod listing;
 mod lock;
 mod maintenance;
@@ -64,7 +65,7 @@ pub enum Command {
     Du(listing::Du),
     /// Print keys and values as JSON lines.
     Export(listing::Export),
-    /// Write the keys of a file: JSON lines, a Consul export or CSV.
+    /// Write the keys of a file: JSON, CSV, YAML, .env, or an export of etcdctl or Consul.
     Import(import::Import),
     /// Run a command while holding a lock.
     Lock(lock::Lock),

@@ -15,7 +15,7 @@ use crate::{
     client::Client,
     error::{Error, Exit, Result},
     json,
-    output::{Output, confirm, is_interactive, keys, note, progress, shown},
+    output::{Output, confirm, is_interactive, keys, note, progress, shown, word},
     scan::revision_of,
     spool::Spool,
     txn::{guarded, unchanged},
@@ -27,6 +27,9 @@ const MAX_BYTES: usize = 3 << 19;
 
 /// Number of changes that are listed before the question.
 const PREVIEW: u64 = 20;
+
+/// Bytes of a value that the list of changes shows.
+const EXCERPT_BYTES: usize = 60;
 
 /// Interval of progress lines where there is no terminal for a bar.
 const PROGRESS: Duration = Duration::from_secs(5);
@@ -118,6 +121,7 @@ impl Plan {
     ) -> Result<()> {
         let mod_revision = current.as_ref().map_or(0, |kv| kv.mod_revision);
         let kind = if wanted.is_some() { EventType::Put } else { EventType::Delete };
+        let previous = current.as_ref().map(|kv| kv.value.clone());
         let (action, counter, kv) = match (current, wanted) {
             (None, Some(kv)) => ("create", &mut self.created, kv),
             (Some(KeyValue { key, .. }), None) => {
@@ -132,13 +136,16 @@ impl Plan {
             }
         };
         *counter += 1;
-        let text = || format!("{action} {}", shown(&kv.key));
+        let value = (kind == EventType::Put).then_some(&kv.value[..]);
+        let text = || preview(action, &kv.key, previous.as_deref(), value);
         if self.consent.dry_run {
-            let object = json::with(json!({"type": action}), "key", &kv.key);
-            return match kind {
-                EventType::Put => out.report(&text(), &json::with(object, "value", &kv.value)),
-                EventType::Delete => out.report(&text(), &object),
-            };
+            let mut object = json::with(json!({"type": action}), "key", &kv.key);
+            for (name, bytes) in [("value", value), ("prev_value", previous.as_deref())] {
+                if let Some(bytes) = bytes {
+                    object = json::with(object, name, bytes);
+                }
+            }
+            return out.report(&text(), &object);
         }
         if self.total() <= PREVIEW {
             note(&text());
@@ -180,6 +187,31 @@ impl Plan {
         });
         out.report(&text, &object)
     }
+}
+
+/// Returns the line that shows a change, with the old and the new value as far as they exist.
+fn preview(action: &str, key: &[u8], old: Option<&[u8]>, new: Option<&[u8]>) -> String {
+    // The excerpts of two long values begin shortly before their first difference.
+    let same = old
+        .zip(new)
+        .map_or(0, |(old, new)| old.iter().zip(new).take_while(|(old, new)| old == new).count());
+    let skipped = if same < EXCERPT_BYTES { 0 } else { same - EXCERPT_BYTES / 4 };
+    let values: Vec<_> =
+        [old, new].into_iter().flatten().map(|value| excerpt(value, skipped)).collect();
+    format!("{action} {} {}", word(key), values.join(" -> "))
+}
+
+/// Returns a part of a value in quotes, which make white space and empty values visible.
+fn excerpt(value: &[u8], skipped: usize) -> String {
+    let boundary = |at: usize| {
+        let is_inside_character = |at: &usize| value.get(*at).is_some_and(|byte| byte >> 6 == 0b10);
+        (at..at + 4).find(|at| !is_inside_character(at)).unwrap_or(at).min(value.len())
+    };
+    let start = boundary(skipped);
+    let end = boundary(start + EXCERPT_BYTES);
+    let before = if start > 0 { "..." } else { "" };
+    let behind = if end < value.len() { "..." } else { "" };
+    format!("{before}\"{}\"{behind}", shown(&value[start..end]))
 }
 
 /// Writes all changes. Returns the first and the last revision that it made.

@@ -6,6 +6,8 @@ mod cluster;
 mod failures;
 #[path = "client/habits.rs"]
 mod habits;
+#[path = "client/imports.rs"]
+mod imports;
 #[path = "client/keys.rs"]
 mod keys;
 #[path = "client/safety.rs"]
@@ -135,6 +137,8 @@ on_both_servers!(
     keys::values_and_conditions,
     keys::listings_and_imports,
     keys::log_and_revert,
+    imports::placed_pruned_and_leased,
+    imports::files_of_etcdctl_and_oversized_entries,
     keys::leases_and_locks,
     cluster::administration
 );

@@ -1,126 +1,220 @@
 //! Reads CSV. The header shows the delimiter and the columns; lines above it are a title.
-
-use std::{
-    fs::File,
-    io::{self, BufRead as _, BufReader, Read, Seek as _},
-};
+//!
+//! The `csv` crate takes text behind a closing quote, and a quote that is never closed, as part of
+//! the cell. Both are signs of a damaged file, so this reader refuses them.
 
 use bytes::Bytes;
-use csv::{ByteRecord, Reader, ReaderBuilder};
 
-use super::Pairs;
-use crate::json;
+use super::{
+    file::{Content, Entry, lease_id},
+    text::{Fault, Text, is_line_end, is_space, utf8},
+};
+use crate::{json, output::shown};
 
 /// Number of rows in which the header is looked for.
 const TITLE_ROWS: usize = 20;
 
-/// Row that is appended to the file. The parser accepts a quote that is never closed, and such a
-/// quote shows by swallowing this row.
-const LAST_ROW: &[u8] = b"\n\xff\0";
+/// Maximum number of cells in a row, which is the number of columns in Excel.
+const MAX_CELLS: usize = 1 << 14;
 
-/// Position of a column, and whether it holds base64.
-type Column = (usize, bool);
+const QUOTING: &str = "put the whole value in quotes, and double each quote inside it";
 
-struct Header {
-    row: ByteRecord,
-    number: usize,
-    delimiter: u8,
-    key: Column,
-    value: Column,
-    /// Whether there are spaces around the delimiters, which then are no part of the cells.
-    is_padded: bool,
+#[derive(Default, PartialEq)]
+struct Cell {
+    bytes: Vec<u8>,
+    is_quoted: bool,
 }
 
-impl Header {
-    fn find(head: &[u8], delimiter: u8) -> Option<Self> {
-        let rows = reader(head, delimiter).into_byte_records().take(TITLE_ROWS);
-        rows.map_while(Result::ok).enumerate().find_map(|(number, row)| {
-            let (key, value) = (column(&row, "key")?, column(&row, "value")?);
-            let is_padded = row.iter().any(|cell| cell.trim_ascii() != cell);
-            Some(Self { row, number, delimiter, key, value, is_padded })
-        })
+impl Cell {
+    fn is_blank(&self) -> bool {
+        self.bytes.trim_ascii().is_empty()
     }
 
-    fn add(&self, row: &ByteRecord, pairs: &mut Pairs) -> Result<(), String> {
-        let is_blank = |cell: &[u8]| cell.trim_ascii().is_empty();
-        if row.as_slice().ends_with(LAST_ROW) {
-            return Err("a quote is not closed".into());
-        }
-        // Files that were joined repeat their header.
-        if row.iter().all(is_blank) || row.as_slice() == &LAST_ROW[1..] || *row == self.row {
-            return Ok(());
-        }
-        if !row.iter().skip(self.row.len()).all(is_blank) {
-            return Err("a row has more fields than the header (put its value in quotes)".into());
-        }
-        pairs.add(self.cell(row, self.key, "key")?, self.cell(row, self.value, "value")?)
-    }
-
-    fn cell(&self, row: &ByteRecord, (at, is_base64): Column, name: &str) -> Result<Bytes, String> {
-        let cell = row.get(at).ok_or_else(|| format!("the {name} is missing"))?;
-        if is_base64 {
-            return json::decode(cell, name);
-        }
-        let text = std::str::from_utf8(cell);
-        let text = text.map_err(|_| format!("the {name} is not UTF-8 (save as \"CSV UTF-8\")"))?;
-        if self.is_padded && text.starts_with(' ') && text.trim_start().starts_with('"') {
-            return Err(format!("a space stands before the quote of the {name}"));
-        }
-        let text = if self.is_padded { text.trim() } else { text };
-        if name == "key" && text.trim() != text {
-            return Err(format!("the key `{text}` has white space around it"));
-        }
-        Ok(Bytes::copy_from_slice(text.as_bytes()))
+    /// Returns the number of bytes of white space before and behind the text.
+    fn padding(&self) -> (usize, usize) {
+        let rest = self.bytes.trim_ascii_start();
+        (self.bytes.len() - rest.len(), rest.len() - rest.trim_ascii_end().len())
     }
 }
 
-/// Returns the column with this name, if there is exactly one.
-fn column(row: &ByteRecord, name: &str) -> Option<Column> {
-    let mut found =
-        row.iter().enumerate().filter_map(|(at, cell)| {
-            match String::from_utf8_lossy(cell).trim().to_lowercase().strip_prefix(name)? {
-                "" => Some((at, false)),
-                "_base64" => Some((at, true)),
+/// Returns the next row that is not an empty line, and the line at which it begins.
+fn next_row(text: &mut Text, delimiter: u8) -> Result<Option<(Vec<Cell>, u64)>, Fault> {
+    text.skip_while(is_line_end);
+    if text.peek().is_none() {
+        return Ok(None);
+    }
+    let line = text.line;
+    let mut row = vec![next_cell(text, delimiter)?];
+    while text.skip(delimiter) {
+        if row.len() == MAX_CELLS {
+            return Err(Fault::at(line, "a row has too many fields").with_remedy(QUOTING));
+        }
+        row.push(next_cell(text, delimiter)?);
+    }
+    Ok(Some((row, line)))
+}
+
+fn next_cell(text: &mut Text, delimiter: u8) -> Result<Cell, Fault> {
+    let line = text.line;
+    let mut cell = Cell { bytes: Vec::new(), is_quoted: text.skip(b'"') };
+    if !cell.is_quoted {
+        text.append_while(&mut cell.bytes, |byte| byte != delimiter && !is_line_end(byte))?;
+        return Ok(cell);
+    }
+    let unclosed = || Fault::at(line, "a quote is not closed").with_remedy(QUOTING);
+    loop {
+        text.append_while(&mut cell.bytes, |byte| byte != b'"')?;
+        if !text.skip(b'"') {
+            return Err(unclosed());
+        }
+        if !text.skip(b'"') {
+            break;
+        }
+        cell.bytes.push(b'"');
+    }
+    text.skip_while(|byte| byte != delimiter && is_space(byte));
+    if text.is_at_line_end() || text.peek() == Some(delimiter) {
+        Ok(cell)
+    } else if text.line > line {
+        // The quote that seemed to close this cell opens a later one.
+        Err(unclosed())
+    } else {
+        Err(Fault::at(line, "text follows a closing quote").with_remedy(QUOTING))
+    }
+}
+
+#[derive(Clone, Copy)]
+struct Column {
+    name: &'static str,
+    index: usize,
+    is_base64: bool,
+}
+
+impl Column {
+    /// Returns the column with this name, if there is exactly one.
+    fn find(row: &[Cell], name: &'static str) -> Option<Self> {
+        let mut found = row.iter().enumerate().filter_map(|(index, cell)| {
+            match String::from_utf8_lossy(&cell.bytes).trim().to_lowercase().strip_prefix(name)? {
+                "" => Some(Self { name, index, is_base64: false }),
+                "_base64" => Some(Self { name, index, is_base64: true }),
                 _ => None,
             }
         });
-    found.next().filter(|_| found.next().is_none())
+        found.next().filter(|_| found.next().is_none())
+    }
 }
 
-fn reader<R: Read>(text: R, delimiter: u8) -> Reader<R> {
-    ReaderBuilder::new().has_headers(false).flexible(true).delimiter(delimiter).from_reader(text)
+pub struct Header {
+    pub line: u64,
+    row: Vec<Cell>,
+    delimiter: u8,
+    key: Column,
+    value: Column,
+    lease: Option<Column>,
 }
 
-pub fn read(mut text: BufReader<File>, pairs: &mut Pairs) -> Result<(), String> {
-    let head = text.fill_buf().map_err(|cause| cause.to_string())?;
-    let headers = b",;\t|".iter().filter_map(|delimiter| Header::find(head, *delimiter));
-    let header = headers.min_by_key(|header| header.number).ok_or(
-        "it begins neither with JSON nor with a CSV header that has \"key\" and \"value\" once each",
-    )?;
-    let rows = reader(text.by_ref().chain(LAST_ROW), header.delimiter).into_byte_records();
-    for row in rows.skip(header.number + 1) {
-        let row = row.map_err(|cause| cause.to_string())?;
-        if let Err(cause) = header.add(&row, pairs) {
-            let line = line_at(text, row.position().map_or(0, csv::Position::byte));
-            return Err(line.map_or(cause.clone(), |line| format!("{cause} at line {line}")));
+impl Header {
+    /// Returns the first header in the beginning of a file.
+    pub fn find(head: &[u8]) -> Option<Self> {
+        let headers = b",;\t|".iter().filter_map(|delimiter| Self::find_with(head, *delimiter));
+        headers.min_by_key(|header| header.line)
+    }
+
+    fn find_with(head: &[u8], delimiter: u8) -> Option<Self> {
+        let mut text = Text::new(head);
+        for _ in 0..TITLE_ROWS {
+            let Ok(row) = next_row(&mut text, delimiter) else {
+                // A title may use quotes as it likes.
+                text.skip_while(|byte| !is_line_end(byte));
+                continue;
+            };
+            let (row, line) = row?;
+            // `COLUMNS=id,key,value` is a setting, and so is its spelling in YAML.
+            let first = String::from_utf8_lossy(&row.first()?.bytes);
+            if first.contains('=') || first.contains(": ") {
+                continue;
+            }
+            if let Some((key, value)) = Column::find(&row, "key").zip(Column::find(&row, "value")) {
+                let lease = Column::find(&row, "lease");
+                return Some(Self { line, row, delimiter, key, value, lease });
+            }
         }
+        None
+    }
+
+    fn add(&self, row: &[Cell], line: u64, content: &mut Content) -> Result<(), Fault> {
+        // Files that were joined repeat their header, and perhaps the byte order mark before it.
+        let is_header = row.len() == self.row.len()
+            && row.iter().zip(&self.row).all(|(cell, name)| {
+                cell.bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&cell.bytes) == name.bytes
+            });
+        if is_header || row.iter().all(Cell::is_blank) {
+            return Ok(());
+        }
+        if !row.iter().skip(self.row.len()).all(Cell::is_blank) {
+            return Err(
+                Fault::at(line, "a row has more fields than the header").with_remedy(QUOTING)
+            );
+        }
+        let lease = self.lease.and_then(|column| row.get(column.index));
+        let lease = lease.map_or(0, |cell| lease_id(&String::from_utf8_lossy(&cell.bytes)));
+        let key = self.field(row, self.key, line)?;
+        let value = self.field(row, self.value, line)?;
+        content.add(Entry { key, value, lease, line })
+    }
+
+    fn field(&self, row: &[Cell], column: Column, line: u64) -> Result<Bytes, Fault> {
+        let Column { name, index, is_base64 } = column;
+        let cell =
+            row.get(index).ok_or_else(|| Fault::at(line, format!("the {name} is missing")))?;
+        if is_base64 {
+            return json::decode(&cell.bytes, name).map_err(|cause| Fault::at(line, cause));
+        }
+        let is_padded = self.row.iter().any(|name| name.padding() != (0, 0));
+        if is_padded && !cell.is_quoted && cell.bytes.trim_ascii_start().starts_with(b"\"") {
+            return Err(Fault::at(line, format!("a space stands before the quote of the {name}")));
+        }
+        let bytes = match name {
+            "key" if is_padded => cell.bytes.trim_ascii(),
+            "key" => &cell.bytes,
+            _ => self.unpadded_value(cell).ok_or_else(|| {
+                Fault::at(line, "white space may belong to the value or to the layout")
+                    .with_remedy("put the value in quotes, or remove the spaces from the header")
+            })?,
+        };
+        let text = utf8(bytes.to_vec(), line)?;
+        if name == "key" && text.trim() != text {
+            return Err(Fault::at(
+                line,
+                format!("the key `{}` has white space around it", shown(bytes)),
+            ));
+        }
+        Ok(text.into())
+    }
+
+    /// Returns a value without the layout that the name of its column shows: a space after the
+    /// delimiter, or columns that are aligned. Returns `None` if it has further white space.
+    fn unpadded_value<'a>(&self, cell: &'a Cell) -> Option<&'a [u8]> {
+        let (before, behind) = self.row[self.value.index].padding();
+        let is_last = self.value.index + 1 == self.row.len();
+        let is_aligned = behind > 0 && !is_last;
+        if cell.is_quoted || (before == 0 && !is_aligned) {
+            return Some(&cell.bytes);
+        }
+        let (leading, trailing) = cell.padding();
+        let is_layout = (leading <= before || before > 1) && (trailing == 0 || behind > 0);
+        (is_layout || (is_aligned && cell.is_blank())).then(|| cell.bytes.trim_ascii())
+    }
+}
+
+pub fn read(text: &mut Text, head: &[u8], content: &mut Content) -> Result<(), Fault> {
+    let header = Header::find(head).ok_or_else(|| {
+        Fault::of_file("it has no CSV header with \"key\" and \"value\" once each")
+    })?;
+    while text.line < header.line && text.take().is_some() {}
+    next_row(text, header.delimiter)?;
+    while let Some((row, line)) = next_row(text, header.delimiter)? {
+        header.add(&row, line, content)?;
     }
     Ok(())
-}
-
-/// Returns the line of the row at an offset. The parser's own count stops before empty lines.
-fn line_at(mut text: BufReader<File>, offset: u64) -> io::Result<u64> {
-    text.rewind()?;
-    let (mut line, mut previous) = (1, 0);
-    for (byte, at) in text.bytes().zip(0..) {
-        let byte = byte?;
-        match byte {
-            b'\n' if previous == b'\r' => {}
-            b'\r' | b'\n' => line += 1,
-            _ if at >= offset => break,
-            _ => {}
-        }
-        previous = byte;
-    }
-    Ok(line)
 }

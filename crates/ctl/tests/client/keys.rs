@@ -45,7 +45,7 @@ pub fn values_and_conditions(sh: &Shell) {
 pub fn listings_and_imports(sh: &Shell) {
     sh.ok(r"printf 'Key;Value\r\n/a/1;x\r\n/a/b/2;yy\r\n/a0;zzz\r\nz;\r\n' | $M import -");
     sh.fails(&format!("({}; echo broken) | $M import -", many(300)), 1, "line 302");
-    assert_eq!(sh.ok(&format!("{} | $M import - --dry-run", many(1))), "create big/00001\n");
+    assert_eq!(sh.ok(&format!("{} | $M import - --dry-run", many(1))), "create big/00001 \"v\"\n");
     sh.ok(&format!("{} | $M import -", many(200)));
     let resumed = sh.json(&format!("{} | $M import -", many(1500)));
     assert!(resumed["created"] == 1300 && resumed["unchanged"] == 200, "{resumed}");
@@ -74,7 +74,7 @@ pub fn log_and_revert(sh: &Shell) {
     assert_eq!(sh.ok("$M log a/"), log);
     assert_eq!(sh.ok("$M log a/1 --exact -n 1"), "4 put a/1 z\n");
     assert_eq!(sh.ok("$M watch a/ --prefix --rev 2 -n 5 | sort -r"), log);
-    assert_eq!(sh.ok("$M revert a/1 --exact --to 3 --dry-run"), "update a/1\n");
+    assert_eq!(sh.ok("$M revert a/1 --exact --to 3 --dry-run"), "update a/1 \"z\" -> \"x\"\n");
     assert_eq!(sh.ok("$M revert a/ --to 3"), "changed 3 keys at revision 8\n");
     assert_eq!(sh.ok("$M ls -r; $M get a/1; $M get a/2"), "a/1\na/2\nb\nxy");
     assert_eq!(sh.ok("$M revert a/ --to 3"), "nothing to change\n");
@@ -117,8 +117,8 @@ async fn transactions_shrink_to_the_limit_and_the_log_spans_windows() {
     let sh = Shell::of(&cluster, &[1]);
     sh.ok(&format!("{} | $M import -", many(270)));
     assert_eq!(sh.ok("$M log | cut -d' ' -f1"), sh.ok("seq 271 -1 2"));
-    let partial = r"(printf 'key,value\na,1\nb,'; head -c 1700000 /dev/zero) | $M import -";
-    sh.fails(partial, 5, "stopped at `b` after 1 of 2 changes");
+    let oversized = r"(printf 'key,value\na,1\nb,'; head -c 1700000 /dev/zero) | $M import -";
+    sh.fails(oversized, 1, "`b` at line 3");
 }
 
 #[tokio::test]
