@@ -161,6 +161,9 @@ impl Content {
             [b'P', b'K', 3, 4, ..] | [0x1f, 0x8b, ..] => {
                 return Err(Fault::of_file("it is a workbook or an archive, not CSV or JSON"));
             }
+            [b'`', b'`', b'`', ..] => {
+                return Err(Fault::of_file("it begins with a code fence of Markdown"));
+            }
             _ => {}
         }
         match format.map_or_else(|| recognise(head, name), |format| Ok(Some(format)))? {
@@ -214,6 +217,10 @@ fn recognise(head: &[u8], name: &str) -> Result<Option<FileFormat>, Fault> {
     let first = String::from_utf8_lossy(first.unwrap_or_default());
     match named {
         Some(_) => Ok(named),
+        // As YAML, an entry below a comment would become the two keys `key` and `value`.
+        None if ["{", "[{", "//", "/*"].iter().any(|mark| first.starts_with(mark)) => {
+            Err(Fault::of_file("it begins with a comment, which JSON does not allow"))
+        }
         None if env::is_assignment(&first) => Ok(Some(FileFormat::Env)),
         None if yaml::is_beginning(&first) => Ok(Some(FileFormat::Yaml)),
         None => Err(Fault::of_file(

@@ -36,6 +36,7 @@ impl<'a, 'b> JsonParser<'a, 'b> {
     fn expected(&mut self, what: &str) -> Fault {
         let cause = match self.peek() {
             None => format!("the JSON ends where {what} is expected"),
+            Some(b'/' | b'#') => "JSON does not allow the comment".into(),
             Some(_) => format!("the JSON needs {what}"),
         };
         Fault::at(self.text.line, cause)
@@ -107,6 +108,10 @@ impl<'a, 'b> JsonParser<'a, 'b> {
         while !self.skip(close) {
             if !is_first && !self.skip(b',') {
                 return Err(self.expected(&format!("`,` or `{}`", char::from(close))));
+            }
+            let line = self.text.line;
+            if self.peek() == Some(close) {
+                return Err(Fault::at(line, "JSON does not allow the comma behind the last item"));
             }
             is_first = false;
             item(self)?;

@@ -49,6 +49,9 @@ pub fn read(text: &mut Text, content: &mut Content) -> Result<(), Fault> {
                 return Err(Fault::at(node.line, "a second document begins"));
             }
             Kind::Map(fields) => document = Some(fields),
+            Kind::Text(text) if text.contains(":\u{a0}") => {
+                return Err(Fault::at(node.line, "a no-break space follows a colon"));
+            }
             _ => return Err(Fault::at(node.line, "a mapping like `name: value` is expected")),
         }
     }
