@@ -85,6 +85,7 @@ The second of three:
 #[command(name = "metastore", version = BUILD, max_term_width = 100)]
 #[command(after_help = AFTER_SHORT_HELP, after_long_help = AFTER_HELP)]
 #[command(mut_args = |option| option.hide_short_help(true))]
+#[command(mut_subcommands = with_examples)]
 #[command(args_conflicts_with_subcommands = true, disable_help_subcommand = true)]
 pub struct Cli {
     /// Command to run instead of a node.
@@ -94,6 +95,14 @@ pub struct Cli {
     /// Options of a node.
     #[command(flatten)]
     pub node: Args,
+}
+
+/// Gives the tools the same kind of help as the commands of the client.
+fn with_examples(command: clap::Command) -> clap::Command {
+    match command.get_name() {
+        "bench" | "cert" | "snapshot" => metastore_ctl::with_help(command),
+        _ => command,
+    }
 }
 
 /// Commands other than running a node.

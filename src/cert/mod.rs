@@ -10,10 +10,12 @@ mod subject;
 use std::{ops::Range, path::PathBuf, time::Duration};
 
 use rcgen::CertificateParams;
+use serde_json::{Value, json};
 use time::OffsetDateTime;
 
 use crate::error::Fatal;
 
+pub use metastore_client::Report;
 pub use subject::{MemberNames, UserName};
 
 use authority::Authority;
@@ -28,9 +30,6 @@ const CA_LIFETIME: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 /// Default lifetime of the certificates of members and clients. Some systems refuse those that live
 /// longer than 825 days.
 const LIFETIME: Duration = Duration::from_secs(2 * 365 * 24 * 3600);
-
-/// Final message of a command, for standard output.
-pub type Report = String;
 
 /// Directory of the files, and what to make there.
 #[derive(Debug, Clone)]
@@ -80,20 +79,31 @@ pub fn make_ca(place: &Output, name: Option<&str>) -> Result<Report, Fatal> {
     let period = place.period(old, CA_LIFETIME);
     let until = period.end.date();
     let certificate = authority.certificate(period)?;
+    let json = describe(&files, until);
     if place.renews {
         files.replace(&certificate, None)?;
-        return Ok(format!(
+        let text = format!(
             "renewed {}, valid until {until}; its key is the same, so all certificates stay valid\n\
              copy it to the members and clients; a running member uses the new file at once",
             files.certificate.display(),
-        ));
+        );
+        return Ok(Report { text, json });
     }
     files.create(&certificate, &authority.key_pem())?;
-    Ok(format!(
+    let text = format!(
         "wrote {files}, valid until {until}\n\
          members and clients need only {}; keep the key secret, it signs their certificates",
         files.certificate.display(),
-    ))
+    );
+    Ok(Report { text, json })
+}
+
+/// Returns the files of a certificate and its last day, as a JSON object.
+fn describe(files: &PemPair, until: time::Date) -> Value {
+    json!({
+        "certificate": files.certificate.to_string_lossy(), "key": files.key.to_string_lossy(),
+        "valid_until": until.to_string(),
+    })
 }
 
 /// Makes or renews a certificate for each member.
@@ -113,10 +123,14 @@ pub fn make_members(place: &Output, members: &[MemberNames]) -> Result<Report, F
     }
     let ca = PemPair::of_ca(&place.dir).certificate;
     let mut report = Vec::new();
+    let mut described = Vec::new();
     for (pair, until, params) in
         issue(place, &files, |member, old| member.params(old.map_or(&[], |old| &old.names)))?
     {
         let names = subject::shown_names(&params);
+        let mut member = describe(pair, until);
+        member["names"] = names.split(", ").collect();
+        described.push(member);
         report.push(format!("wrote {pair} for {names}, valid until {until}"));
         let (ca, cert, key) = (ca.display(), pair.certificate.display(), pair.key.display());
         if !place.renews {
@@ -130,7 +144,10 @@ pub fn make_members(place: &Output, members: &[MemberNames]) -> Result<Report, F
     if place.renews {
         report.push("a running member uses the new files from the next connection on".to_owned());
     }
-    Ok(report.join("\n"))
+    Ok(Report {
+        text: report.join("\n"),
+        json: json!({"ca": ca.to_string_lossy(), "members": described}),
+    })
 }
 
 /// Makes or renews the certificate of a client.
@@ -141,6 +158,7 @@ pub fn make_client(place: &Output, user: &UserName) -> Result<Report, Fatal> {
     let files = [(PemPair::named(&place.dir, &format!("client-{}", user.file_stem())), user)];
     let ca = PemPair::of_ca(&place.dir).certificate;
     let mut report = Vec::new();
+    let mut json = json!({});
     for (pair, until, _) in
         issue(place, &files, |user, old| match old.and_then(|old| old.common_name.as_deref()) {
             Some(other) if other != user.as_str() => Err(Fatal::new(
@@ -150,16 +168,19 @@ pub fn make_client(place: &Output, user: &UserName) -> Result<Report, Fatal> {
             _ => user.params(),
         })?
     {
+        json = describe(pair, until);
         report.push(format!("wrote {pair} for the user {user}, valid until {until}"));
         report.push(format!(
-            "  metastore snapshot save backup.db --endpoint https://localhost:12380 \\\n    \
+            "  metastore snapshot save backup.db --endpoints https://localhost:12380 \\\n    \
              --cacert {} --cert {} --key {}",
             ca.display(),
             pair.certificate.display(),
             pair.key.display(),
         ));
     }
-    Ok(report.join("\n"))
+    json["ca"] = ca.to_string_lossy().into();
+    json["user"] = user.as_str().into();
+    Ok(Report { text: report.join("\n"), json })
 }
 
 /// Issues a certificate for each subject, with a new key. Writes nothing unless all can be issued.

@@ -7,6 +7,8 @@ use std::{
 
 use clap::Args;
 use metastore_bench::{Access, Api, Consistency, Options, Workload};
+use metastore_client::Format;
+use metastore_ctl::{ClusterOption, FormatOption};
 
 use super::ClientArgs;
 use crate::{
@@ -30,17 +32,17 @@ pub struct BenchArgs {
     #[arg(value_enum)]
     pub workload: Workload,
 
-    /// Client URLs of the members; connections are spread over them.
-    #[arg(long, env = "METASTORE_ENDPOINTS", hide_env = true, value_name = "URLS")]
-    #[arg(value_delimiter = ',', default_value = "http://127.0.0.1:12380")]
-    pub endpoints: Vec<String>,
+    /// Cluster to measure.
+    #[command(flatten)]
+    pub cluster: ClusterOption,
 
     /// API to measure: etcd's gRPC API, which also works with etcd, or metastore's own over
     /// HTTP/1.1 or HTTP/2.
     #[arg(long, value_enum, default_value_t = Api::Grpc)]
     pub api: Api,
 
-    /// Number of connections that the clients share; over HTTP/1.1 each client has its own.
+    /// Number of connections that the clients share, spread over the endpoints; over HTTP/1.1 each
+    /// client has its own.
     #[arg(long, value_name = "N", default_value = "8")]
     #[arg(value_parser = parse_count::<u64>)]
     pub connections: u64,
@@ -105,7 +107,11 @@ pub struct BenchArgs {
     #[arg(value_parser = parse_count::<u64>)]
     pub watchers: u64,
 
-    /// Print the result as JSON.
+    /// Format of the result.
+    #[command(flatten)]
+    pub format: FormatOption,
+
+    /// Short for --output json.
     #[arg(long)]
     pub json: bool,
 
@@ -131,8 +137,8 @@ impl BenchArgs {
             // If standard error cannot be written, there is nowhere to report that.
             let _unheard = writeln!(io::stderr(), "metastore: warning: {warning}");
         }
-        let is_json = self.json;
-        let access = self.client.clone().into_access(&self.endpoints)?;
+        let is_json = self.json || self.format.output == Format::Json;
+        let access = self.client.clone().into_access(&self.cluster.urls())?;
         let report = metastore_bench::run(self.into_options(access)).map_err(of_client)?;
         let text = if is_json {
             serde_json::to_string(&report).map_err(|cause| {
@@ -159,10 +165,9 @@ impl BenchArgs {
     }
 
     fn into_options(self, access: Access) -> Options {
-        let endpoints = self.endpoints.iter().map(|url| url.trim()).filter(|url| !url.is_empty());
         Options {
             workload: self.workload,
-            endpoints: endpoints.map(str::to_owned).collect(),
+            endpoints: self.cluster.urls(),
             access,
             api: self.api,
             connections: self.connections,

@@ -7,6 +7,7 @@ use std::{
 };
 
 use clap::{Args, Subcommand};
+use metastore_ctl::FormatOption;
 
 use crate::{
     cert::{self, MemberNames, Output, UserName},
@@ -83,10 +84,14 @@ pub struct OutputArgs {
     /// new key; a CA keeps its key, so that what it has signed stays valid.
     #[arg(long)]
     pub renew: bool,
+
+    /// Format of the result.
+    #[command(flatten)]
+    pub format: FormatOption,
 }
 
 impl From<OutputArgs> for Output {
-    fn from(OutputArgs { dir, valid, renew }: OutputArgs) -> Self {
+    fn from(OutputArgs { dir, valid, renew, .. }: OutputArgs) -> Self {
         Self { dir, lifetime: valid, renews: renew }
     }
 }
@@ -97,17 +102,19 @@ impl CertCommand {
     /// # Errors
     /// Returns the reason why the command failed.
     pub fn run(self) -> Result<(), Fatal> {
-        let report = match self {
-            Self::Ca(CaArgs { name, place }) => cert::make_ca(&place.into(), name.as_deref())?,
+        let (format, report) = match self {
+            Self::Ca(CaArgs { name, place }) => {
+                (place.format, cert::make_ca(&place.into(), name.as_deref())?)
+            }
             Self::Member(MemberArgs { members, place }) => {
-                cert::make_members(&place.into(), &members)?
+                (place.format, cert::make_members(&place.into(), &members)?)
             }
             Self::Client(ClientCertArgs { user, place }) => {
-                cert::make_client(&place.into(), &user)?
+                (place.format, cert::make_client(&place.into(), &user)?)
             }
         };
         // A closed standard output is not an error.
-        let _unheard = writeln!(io::stdout(), "{report}");
+        let _unheard = writeln!(io::stdout(), "{}", report.render(format.output));
         Ok(())
     }
 }

@@ -10,7 +10,7 @@ use std::{
 };
 
 use clap::{ArgAction, Args, builder::BoolishValueParser};
-use metastore_client::{Access, Login, Tls, TlsFiles};
+use metastore_client::{Access, Endpoint, Login, Tls, TlsFiles};
 
 use crate::{
     config::check_path,
@@ -91,17 +91,13 @@ impl ClientArgs {
             file.as_ref().map_or(Ok(()), |file| check_path(option, file))?;
         }
         let has_files = self.cacert.is_some() || self.cert.is_some() || self.key.is_some();
-        let may_speak_tls = |url: &String| match url.trim().split_once("://") {
-            Some((scheme, _)) => scheme.eq_ignore_ascii_case("https"),
-            None => has_files,
-        };
         let files = TlsFiles {
             cacert: self.cacert,
             cert: self.cert,
             key: self.key,
             skips_verification: self.insecure_skip_tls_verify,
         };
-        let speaks_tls = endpoints.iter().any(may_speak_tls);
+        let speaks_tls = endpoints.iter().any(|url| Endpoint::needs_tls(url, has_files));
         Ok(Access {
             tls: speaks_tls.then(|| Tls::read(&files)).transpose().map_err(of_client)?,
             login: login(self.user, self.password)?.map(Arc::new),

@@ -19,7 +19,7 @@ pub struct ClientCommand {
 impl ClientCommand {
     /// Runs the command. Ends the process if its exit code is not that of a [`Fatal`].
     pub(super) fn run(self) -> Result<(), Fatal> {
-        let access = self.access.into_access(&self.options.endpoints)?;
+        let access = self.access.into_access(&self.options.cluster.urls())?;
         let Err(error) = self.command.run(&self.options, access) else { return Ok(()) };
         match error.exit {
             Exit::Failed => return Err(Fatal { what: error.what, remedy: error.remedy }),

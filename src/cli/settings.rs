@@ -6,6 +6,8 @@
 //! definition names the variable, and no other module reads the environment.
 
 mod durations;
+mod endpoints;
+mod placing;
 mod typed;
 mod value;
 mod variables;
@@ -31,7 +33,7 @@ use crate::error::Fatal;
 pub struct Settings {
     /// Parsed options and command.
     pub cli: Cli,
-    /// Warnings about unknown variables and about durations without a unit, one line for each.
+    /// Warnings about unread variables and about durations without a unit, one line for each.
     pub warnings: Vec<String>,
     /// Options that were set by the environment, each with its variable.
     from_environment: Vec<(String, String)>,
@@ -103,7 +105,7 @@ impl Settings {
         let environment: BTreeMap<_, _> = environment.into_iter().collect();
         let mut line: Vec<_> = arguments.into_iter().collect();
         spell_as_options(&mut line);
-        let (command, names) = command_of(&defined, &mut line);
+        let (command, names) = placing::command_of(&defined, &mut line);
         let typed = line.split_off(names);
         line.extend(typed::clean(command, typed)?);
 
@@ -111,12 +113,19 @@ impl Settings {
         let mut matches = parser.try_get_matches_from_mut(&line)?;
         let found = innermost(&matches).clone();
         let mut from_environment = Vec::new();
+        let known = [known_variables(&defined), vec![endpoints::ENDPOINT]].concat();
+        let mut warnings = variables::unknown(&known, &environment);
         for arg in command.get_arguments() {
             let Some((option, variable)) = names_of(arg) else { continue };
+            if found.value_source(arg.get_id().as_str()) == Some(ValueSource::CommandLine) {
+                continue;
+            }
+            let variable = match variable {
+                endpoints::ENDPOINTS => endpoints::variable(command, &environment, &mut warnings),
+                other => other,
+            };
             let Some(set) = environment.get(OsStr::new(variable)) else { continue };
-            let is_typed =
-                found.value_source(arg.get_id().as_str()) == Some(ValueSource::CommandLine);
-            if is_typed || variables::is_set_by_orchestrator(variable, &set.to_string_lossy()) {
+            if variables::is_set_by_orchestrator(variable, &set.to_string_lossy()) {
                 continue;
             }
             let set = value::clean(variable, arg, set)?;
@@ -134,7 +143,6 @@ impl Settings {
         }
         let slips = durations::slips(command, innermost(&matches));
         let cli = Cli::from_arg_matches_mut(&mut matches).map_err(|e| e.format(&mut parser))?;
-        let mut warnings = variables::unknown(&known_variables(&defined), &environment);
         // A node and the load generator judge their durations themselves.
         if !matches!(cli.command, None | Some(super::Command::Bench(_))) {
             warnings.extend(slips);
@@ -182,20 +190,6 @@ fn spell_as_options(line: &mut Vec<OsString>) {
     };
     line.remove(1);
     line.push(option.into());
-}
-
-/// Returns the subcommand that a command line names, and the number of arguments before its
-/// options, the program's name included. A subcommand always comes first, because it cannot be
-/// combined with the options of a node.
-fn command_of<'a>(program: &'a Command, line: &mut [OsString]) -> (&'a Command, usize) {
-    let (mut command, mut names) = (program, line.len().min(1));
-    while let Some(argument) = line.get_mut(names) {
-        let name = argument.to_str().map(str::trim).unwrap_or_default();
-        let Some(found) = command.find_subcommand(name) else { break };
-        *argument = found.get_name().into();
-        (command, names) = (found, names + 1);
-    }
-    (command, names)
 }
 
 /// Returns the name and the variable of an option that has both.

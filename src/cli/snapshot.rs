@@ -5,17 +5,15 @@ use std::{
     path::PathBuf,
 };
 
-use clap::{
-    Args, Subcommand,
-    builder::{PossibleValuesParser, TypedValueParser},
-};
+use clap::{Args, Subcommand};
+use metastore_ctl::{FormatOption, Options};
 
 use super::ClientArgs;
 use crate::{
     config::{parse_count, parse_id},
     error::Fatal,
     machine::Revisions,
-    snapshot::{Format, Import, Restore, Rotation, Save, Status, Verify},
+    snapshot::{Import, Restore, Rotation, Save, Source, Status, Verify},
 };
 
 /// Commands for snapshot files.
@@ -48,6 +46,10 @@ pub struct ImportArgs {
     /// Directory of etcd's log, if etcd ran with --wal-dir.
     #[arg(long, value_name = "DIR")]
     pub wal_dir: Option<PathBuf>,
+
+    /// Format of the result.
+    #[command(flatten)]
+    pub format: FormatOption,
 }
 
 /// Options of `snapshot save`.
@@ -67,10 +69,9 @@ pub struct SaveArgs {
     #[arg(long, value_name = "N", requires = "dir", value_parser = parse_count::<usize>)]
     pub keep: Option<usize>,
 
-    /// Client URL of the member to save from.
-    #[arg(long, env = "METASTORE_ENDPOINT", hide_env = true, value_name = "URL")]
-    #[arg(default_value = "http://127.0.0.1:12380")]
-    pub endpoint: String,
+    /// Cluster to save, and format of the result.
+    #[command(flatten)]
+    pub options: Options,
 
     /// TLS settings and user of the command.
     #[command(flatten)]
@@ -84,9 +85,9 @@ pub struct StatusArgs {
     #[arg(value_name = "FILE")]
     pub file: PathBuf,
 
-    /// Output format.
-    #[arg(short, long, value_name = "FORMAT", default_value = "text", value_parser = format())]
-    pub write_out: Format,
+    /// Format of the result.
+    #[command(flatten)]
+    pub format: FormatOption,
 }
 
 /// Options of `snapshot verify`.
@@ -103,6 +104,10 @@ pub struct VerifyArgs {
     /// Accept a file with a wrong checksum or without one.
     #[arg(long)]
     pub skip_hash_check: bool,
+
+    /// Format of the result.
+    #[command(flatten)]
+    pub format: FormatOption,
 }
 
 /// Options of `snapshot restore`.
@@ -141,6 +146,10 @@ pub struct RestoreArgs {
     /// clients notice the restore and read again. Needs --bump-revision.
     #[arg(long)]
     pub mark_compacted: bool,
+
+    /// Format of the result.
+    #[command(flatten)]
+    pub format: FormatOption,
 }
 
 impl SnapshotCommand {
@@ -149,36 +158,41 @@ impl SnapshotCommand {
     /// # Errors
     /// Returns the reason why the command failed.
     pub fn run(self) -> Result<(), Fatal> {
-        let report = match self {
-            Self::Save(SaveArgs { file: None, dir, keep, endpoint, client }) => {
-                let access = client.into_access(std::slice::from_ref(&endpoint))?;
-                Rotation { dir: dir.unwrap_or_default(), keep }.save(endpoint, access)?
+        let (format, report) = match self {
+            Self::Save(args) => return args.run(),
+            Self::Status(StatusArgs { file, format }) => (format, Status { file }.run()?),
+            Self::Verify(VerifyArgs { file, temp_dir, skip_hash_check, format }) => {
+                (format, Verify { file, temp_dir, skip_hash_check }.run()?)
             }
-            Self::Save(SaveArgs { file: Some(file), endpoint, client, .. }) => {
-                let access = client.into_access(std::slice::from_ref(&endpoint))?;
-                let save = Save { file, endpoint, access };
-                let is_for_output = save.is_for_output();
-                let report = save.run()?;
-                if is_for_output {
-                    // A closed standard error is not an error.
-                    let _unheard = writeln!(io::stderr(), "{report}");
-                    return Ok(());
-                }
-                report
-            }
-            Self::Status(StatusArgs { file, write_out }) => {
-                Status { file, format: write_out }.run()?
-            }
-            Self::Verify(VerifyArgs { file, temp_dir, skip_hash_check }) => {
-                Verify { file, temp_dir, skip_hash_check }.run()?
-            }
-            Self::Restore(args) => args.into_restore().run()?,
-            Self::Import(ImportArgs { source, data_dir, wal_dir }) => {
-                Import { source, wal_dir, data_dir }.run()?
+            Self::Restore(args) => (args.format, args.into_restore().run()?),
+            Self::Import(ImportArgs { source, data_dir, wal_dir, format }) => {
+                (format, Import { source, wal_dir, data_dir }.run()?)
             }
         };
         // A closed standard output is not an error.
-        let _unheard = writeln!(io::stdout(), "{report}");
+        let _unheard = writeln!(io::stdout(), "{}", report.render(format.output));
+        Ok(())
+    }
+}
+
+impl SaveArgs {
+    fn run(self) -> Result<(), Fatal> {
+        let endpoints = self.options.cluster.urls();
+        let access = self.client.into_access(&endpoints)?;
+        let source = Source { endpoints, access, timeout: self.options.timeout };
+        let mut output: Box<dyn Write> = Box::new(io::stdout());
+        let report = match self.file {
+            None => Rotation { dir: self.dir.unwrap_or_default(), keep: self.keep }.save(source)?,
+            Some(file) => {
+                let save = Save { file, source };
+                if save.is_for_output() {
+                    output = Box::new(io::stderr());
+                }
+                save.run()?
+            }
+        };
+        // A closed output is not an error.
+        let _unheard = writeln!(output, "{}", report.render(self.options.format.output));
         Ok(())
     }
 }
@@ -194,11 +208,4 @@ impl RestoreArgs {
             revisions: Revisions { bump: self.bump_revision, mark_compacted: self.mark_compacted },
         }
     }
-}
-
-fn format() -> impl TypedValueParser<Value = Format> {
-    PossibleValuesParser::new(["text", "json"]).map(|name| match name.as_str() {
-        "json" => Format::Json,
-        _ => Format::Text,
-    })
 }

@@ -9,6 +9,7 @@ use std::{
 };
 
 use rustix::fs::{FlockOperation, flock};
+use serde_json::json;
 
 use super::{Report, contents, failed, import};
 use crate::{
@@ -56,13 +57,18 @@ impl Import {
             MemberDir::new(&self.data_dir)?.create(|dir| source.import_to(dir))?;
         let names: Vec<_> = members.members.iter().map(|member| member.name.as_str()).collect();
         let dir = self.data_dir.display();
-        Ok(format!(
+        let json = json!({
+            "source": self.source.to_string_lossy(), "data_dir": dir.to_string(),
+            "revision": revision, "keys": keys, "leases": leases, "members": names,
+        });
+        let text = format!(
             "imported {} to {dir}: revision {revision}, {keys} keys, {leases} leases, cluster {:x} \
              with the members {names:?}\n\
              import each member's directory, then start each with its flags and --data-dir {dir}",
             self.source.display(),
             members.cluster_id,
-        ))
+        );
+        Ok(Report { text, json }.with_cluster_id(members.cluster_id))
     }
 }
 

@@ -6,6 +6,7 @@ mod progress;
 mod restore;
 mod rotation;
 mod save;
+mod source;
 mod status;
 mod verify;
 
@@ -22,16 +23,15 @@ use crate::{
 };
 
 pub use etcd_dir::{EtcdDir, Import};
+pub use metastore_client::{Format, Report};
 pub use restore::Restore;
 pub use rotation::Rotation;
 pub use save::Save;
-pub use status::{Format, Status};
+pub use source::Source;
+pub use status::Status;
 pub use verify::Verify;
 
 use progress::Progress;
-
-/// Final message of a command, for standard output.
-pub type Report = String;
 
 /// Refuses standard input, because a snapshot needs random access, and paths that only a shell
 /// understands.

@@ -2,6 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
+use serde_json::json;
+
 use super::{Report, check_file, contents, failed, import};
 use crate::{
     config::{check_path, parse_cluster},
@@ -110,7 +112,13 @@ impl Restore {
         lines.push(format!(
             "start it with: metastore --id {id} --data-dir {dir} --cluster {id}={peer_url}"
         ));
-        lines.join("\n")
+        let json = json!({
+            "file": self.file.to_string_lossy(), "data_dir": dir.to_string(),
+            "id": id, "id_text": id.to_string(), "peer_url": peer_url,
+            "revision": revision, "keys": keys, "leases": leases,
+            "alarms_left_out": contents.alarms, "keys_without_their_lease": detached,
+        });
+        Report { text: lines.join("\n"), json }.with_cluster_id(cluster_id)
     }
 }
 

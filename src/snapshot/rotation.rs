@@ -6,14 +6,13 @@ use std::{
     path::PathBuf,
 };
 
-use metastore_client::Access;
 use rustix::{
     fs::{FlockOperation, flock},
     io::Errno,
 };
 use time::OffsetDateTime;
 
-use super::{Report, Save};
+use super::{Report, Save, Source};
 use crate::{config::check_path, error::Fatal, storage::rocks::create_directory};
 
 /// Form of the names, with 0 for any digit. Files with other names are never deleted.
@@ -34,7 +33,7 @@ impl Rotation {
     /// # Errors
     /// Fails as [`Save::run`] does, if another command saves to the directory, or if an old file
     /// cannot be deleted.
-    pub fn save(self, endpoint: String, access: Access) -> Result<Report, Fatal> {
+    pub fn save(self, source: Source) -> Result<Report, Fatal> {
         check_path("--dir", &self.dir)?;
         if self.keep == Some(0) {
             return Err(Fatal::new("--keep is 0", "keep at least 1, or leave it out to keep all"));
@@ -48,13 +47,17 @@ impl Rotation {
         old.retain(|name| is_own(name));
         old.sort();
         let file = self.dir.join(name_at(OffsetDateTime::now_utc()));
-        let mut lines = vec![Save { file, endpoint, access }.run()?];
+        let mut report = Save { file, source }.run()?;
         // The new file is not in the list, so it stays even if the clock was set back.
         let excess = self.keep.map_or(0, |keep| old.len().saturating_sub(keep - 1));
+        let mut deleted = Vec::new();
         for name in &old[..excess] {
-            lines.push(self.delete(name)?);
+            let path = self.delete(name)?;
+            report.text.push_str(&format!("\ndeleted {path}"));
+            deleted.push(path);
         }
-        Ok(lines.join("\n"))
+        report.json["deleted"] = deleted.into();
+        Ok(report)
     }
 
     /// Locks the directory, so that no command deletes the file that another is writing.
@@ -76,13 +79,14 @@ impl Rotation {
         entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
     }
 
-    fn delete(&self, name: &str) -> Result<Report, Fatal> {
+    /// Deletes a file, and returns its path.
+    fn delete(&self, name: &str) -> Result<String, Fatal> {
         let path = self.dir.join(name);
         fs::remove_file(&path).map_err(|cause| {
             let what = format!("cannot delete the old snapshot {}: {cause}", path.display());
             Fatal::new(what, "delete it, or move it away")
         })?;
-        Ok(format!("deleted {}", path.display()))
+        Ok(path.display().to_string())
     }
 
     fn unusable(&self, cause: &io::Error) -> Fatal {

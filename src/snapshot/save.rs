@@ -6,34 +6,23 @@ use std::{
     io::{self, BufWriter, IsTerminal as _, Write},
     os::fd::AsFd as _,
     path::{Path, PathBuf},
-    time::Duration,
 };
 
-use hyper_util::rt::TokioIo;
 use indicatif::HumanBytes;
-use metastore_client::{Access, Endpoint as Member, Pass, Protocol, Unusable};
+use metastore_client::Client;
+use serde_json::json;
 use sha2::{Digest, Sha256};
 use tempfile::{Builder, NamedTempFile};
 use tokio::{runtime, signal::ctrl_c};
-use tonic::{Code, Request, Status, Streaming, transport::Endpoint};
-use tower::service_fn;
 
-use super::{Progress, Report, contents};
+use super::{
+    Progress, Report, Source, contents,
+    source::{Download, Origin},
+};
 use crate::{
-    config::{check_path, normalize_url, split_url},
-    error::{Fatal, of_client},
-    proto::etcdserverpb::{
-        SnapshotRequest, SnapshotResponse, maintenance_client::MaintenanceClient,
-    },
+    config::check_path, error::Fatal, proto::etcdserverpb::SnapshotResponse,
     storage::rocks::sync_directory,
 };
-
-/// Maximum time for a member to accept a connection.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Interval between keep-alive pings on a silent connection, and maximum time for the answer. The
-/// connection is silent while the member creates the snapshot.
-const KEEP_ALIVE: Duration = Duration::from_secs(10);
 
 /// Length of the SHA-256 checksum at the end of a snapshot.
 const CHECKSUM_LEN: usize = 32;
@@ -46,10 +35,8 @@ const BUFFER_LEN: usize = 1 << 20;
 pub struct Save {
     /// File to write, which must not exist, or `-` for standard output.
     pub file: PathBuf,
-    /// Client URL of the member that sends the snapshot.
-    pub endpoint: String,
-    /// TLS settings and user of the command.
-    pub access: Access,
+    /// Cluster that sends the snapshot.
+    pub source: Source,
 }
 
 impl Save {
@@ -63,50 +50,23 @@ impl Save {
     /// Fails if the file exists or cannot be written, if the member cannot be reached or does not
     /// create a snapshot, or if the received data are damaged.
     pub fn run(self) -> Result<Report, Fatal> {
-        let member = self.member()?;
+        let client = self.source.client()?;
         if self.is_for_output() {
-            let received = receive_into(&member, &output()?, "standard output")?;
-            return Ok(format!(
-                "saved {} to standard output; the checksum is right",
-                HumanBytes(received)
-            ));
+            let (origin, len) = receive_into(&client, &output()?, "standard output")?;
+            let size = HumanBytes(len);
+            let text = format!("saved {size} {origin} to standard output; the checksum is right");
+            return Ok(origin.added_to(Report { text, json: json!({"file": "-", "bytes": len}) }));
         }
         check_path("the file", &self.file)?;
         let part = self.part()?;
-        receive_into(&member, part.as_file(), &part.path().display().to_string())?;
-        self.finish(part)
+        let (origin, _) =
+            receive_into(&client, part.as_file(), &part.path().display().to_string())?;
+        self.finish(part, &origin)
     }
 
     /// Returns whether the snapshot goes to standard output. The report must then go elsewhere.
     pub fn is_for_output(&self) -> bool {
         self.file == Path::new("-")
-    }
-
-    /// Returns the member to ask. As in etcd's tools, the scheme is optional.
-    fn member(&self) -> Result<Member, Fatal> {
-        let endpoint = self.endpoint.trim_end_matches(',').trim();
-        let wrong = |reason: &str| {
-            let endpoint = endpoint.escape_debug();
-            let what = format!("--endpoint `{endpoint}` is not a URL: {reason}");
-            Fatal::new(what, "write http://host:port or https://host:port")
-        };
-        if endpoint.contains(',') {
-            return Err(wrong("it names several members, and a snapshot comes from one"));
-        }
-        let (scheme, address) = match endpoint.split_once("://") {
-            Some((scheme, address)) => (format!("{}://", scheme.to_ascii_lowercase()), address),
-            None => (String::new(), endpoint),
-        };
-        if !["", "http://", "https://"].contains(&scheme.as_str()) {
-            return Err(wrong("it does not begin with http:// or https://"));
-        }
-        let mut plain = format!("http://{}", address.trim_end_matches('/'));
-        if scheme == "https://" && split_url(&plain).1.is_none() {
-            plain.push_str(":443");
-        }
-        let url = normalize_url(&plain).map_err(|reason| wrong(&reason))?;
-        let address = url.strip_prefix("http://").unwrap_or(&url);
-        Member::parse(&format!("{scheme}{address}"), &self.access).map_err(of_client)
     }
 
     fn part(&self) -> Result<NamedTempFile, Fatal> {
@@ -140,21 +100,26 @@ impl Save {
     }
 
     /// Validates the received file, makes it durable and gives it its final name.
-    fn finish(&self, part: NamedTempFile) -> Result<Report, Fatal> {
+    fn finish(&self, part: NamedTempFile, origin: &Origin) -> Result<Report, Fatal> {
         let (_, contents) = contents(part.path())?;
         let len = part.as_file().metadata().map_err(|e| self.unwritable(e))?.len();
         part.as_file().sync_all().map_err(|e| self.unwritable(e))?;
         part.persist_noclobber(&self.file).map_err(|e| self.unwritable(e.error))?;
         sync_directory(self.directory())?;
-        Ok(format!(
-            "saved {} to {}: revision {}, {} records of keys, {} leases, hash {:08x}",
+        let text = format!(
+            "saved {} {origin} to {}: revision {}, {} records of keys, {} leases, hash {:08x}",
             HumanBytes(len),
             self.file.display(),
             contents.revision(),
             contents.changes,
             contents.leases,
             contents.hash,
-        ))
+        );
+        let json = json!({
+            "file": self.file.to_string_lossy(), "bytes": len, "revision": contents.revision(),
+            "records": contents.changes, "leases": contents.leases, "hash": contents.hash,
+        });
+        Ok(origin.added_to(Report { text, json }))
     }
 
     fn unwritable(&self, cause: io::Error) -> Fatal {
@@ -180,9 +145,9 @@ fn output() -> Result<File, Fatal> {
     })
 }
 
-/// Receives a snapshot into an open file and returns its length. `name` stands for the file in
-/// error messages.
-fn receive_into(member: &Member, file: &File, name: &str) -> Result<u64, Fatal> {
+/// Receives a snapshot into an open file and returns its origin and length. `name` stands for the
+/// file in error messages.
+fn receive_into(client: &Client, file: &File, name: &str) -> Result<(Origin, u64), Fatal> {
     // Needs a second thread: a slow pipe may block this one while the other answers the member's
     // keep-alive pings.
     let runtime = runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
@@ -191,32 +156,33 @@ fn receive_into(member: &Member, file: &File, name: &str) -> Result<u64, Fatal> 
     })?;
     runtime.block_on(async {
         tokio::select! {
-            received = receive(member, file, name) => received,
+            received = receive(client, file, name) => received,
             _ = ctrl_c() => Err(Fatal::new("interrupted", "nothing was saved; save again")),
         }
     })
 }
 
 /// Receives a snapshot into a file and verifies its checksum.
-async fn receive(member: &Member, file: &File, name: &str) -> Result<u64, Fatal> {
-    let mut stream = request(member).await?;
+async fn receive(client: &Client, file: &File, name: &str) -> Result<(Origin, u64), Fatal> {
+    let Download { origin, first, mut rest } = Download::start(client).await?;
+    let member = &origin.endpoint;
     let mut output = Output::new(file);
     let lost = |cause: &dyn std::fmt::Display| {
         let what = format!("the snapshot from {member} was interrupted: {cause}");
-        Fatal::new(what, "nothing was saved; save again, or ask another member with --endpoint")
+        Fatal::new(what, "nothing was saved; save again, or ask another member with --endpoints")
     };
     let unwritable = |cause: io::Error| {
         let what = format!("cannot write to {name}: {cause}");
         Fatal::new(what, "nothing was saved; check the free space and save again")
     };
     let mut progress = None;
-    loop {
-        let message = stream.message().await.map_err(|status| lost(&status.message()))?;
-        let Some(SnapshotResponse { blob, remaining_bytes, .. }) = message else { break };
+    let mut message = Some(first);
+    while let Some(SnapshotResponse { blob, remaining_bytes, .. }) = message {
         output.take(&blob).map_err(unwritable)?;
         let total = output.received.saturating_add(remaining_bytes);
         let progress = progress.get_or_insert_with(|| Progress::bytes("saving", Some(total)));
         progress.set(output.received);
+        message = rest.message().await.map_err(|status| lost(&status.message()))?;
     }
     drop(progress);
     let received = output.received;
@@ -224,68 +190,7 @@ async fn receive(member: &Member, file: &File, name: &str) -> Result<u64, Fatal>
         return Err(lost(&format!("the checksum of the {received} bytes received is wrong")));
     }
     output.finish().map_err(unwritable)?;
-    Ok(received)
-}
-
-/// Asks a member for a snapshot.
-async fn request(member: &Member) -> Result<Streaming<SnapshotResponse>, Fatal> {
-    let unusable = |unusable| match unusable {
-        Unusable::Unfit(failure) => of_client(failure),
-        Unusable::Unreachable(cause) => unreachable(member, &cause),
-    };
-    // Shows what is wrong with a scheme or a certificate, which errors of tonic do not say.
-    member.check().await.map_err(unusable)?;
-    let endpoint =
-        Endpoint::from_shared(member.to_string()).map_err(|e| unreachable(member, &e))?;
-    let endpoint = endpoint
-        .connect_timeout(CONNECT_TIMEOUT)
-        .http2_keep_alive_interval(KEEP_ALIVE)
-        .keep_alive_timeout(KEEP_ALIVE);
-    let connected = member.clone();
-    let connect = service_fn(move |_| {
-        let member = connected.clone();
-        async move { member.connect(Protocol::Http2).await.map(TokioIo::new) }
-    });
-    let channel = endpoint.connect_with_connector(connect).await.map_err(|e| {
-        let cause: &dyn std::error::Error = &e;
-        let root = std::iter::successors(Some(cause), |error| error.source()).last();
-        unreachable(member, &root.map_or_else(|| e.to_string(), ToString::to_string))
-    })?;
-    let mut client = MaintenanceClient::new(channel);
-    let mut pass = Pass::grpc();
-    loop {
-        member.log_in(&mut pass).await.map_err(unusable)?;
-        let mut request = Request::new(SnapshotRequest::default());
-        if let Some((name, value)) = pass.header() {
-            request.metadata_mut().as_mut().insert(name.clone(), value.clone());
-        }
-        match client.snapshot(request).await {
-            Ok(answer) => return Ok(answer.into_inner()),
-            // A user or role was changed since the login. The next one is refused if that goes on.
-            Err(status) if pass.is_stale_after(status.message()) && pass.logins() == 1 => {}
-            Err(status) => return Err(refused(member, &status)),
-        }
-    }
-}
-
-fn unreachable(member: &Member, cause: &dyn std::fmt::Display) -> Fatal {
-    let what = format!("cannot get a snapshot from {member}: {cause}");
-    Fatal::new(what, "name the client URL of a member that is up with --endpoint")
-}
-
-fn refused(member: &Member, status: &Status) -> Fatal {
-    let message = status.message();
-    let remedy = match status.code() {
-        Code::ResourceExhausted => "ask another member with --endpoint, or save again later",
-        Code::PermissionDenied | Code::Unauthenticated => {
-            "name a user with the role root with --user"
-        }
-        Code::InvalidArgument if message.contains("user name is empty") => {
-            "name a user with the role root with --user"
-        }
-        _ => return unreachable(member, &message),
-    };
-    Fatal::new(format!("cannot get a snapshot from {member}: {message}"), remedy)
+    Ok((origin, received))
 }
 
 /// Writer for a snapshot whose last bytes are the checksum of all bytes before them.

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use indicatif::HumanBytes;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::{Report, check_file, contents, failed};
 use crate::{
@@ -12,22 +12,11 @@ use crate::{
     storage::bolt::{Trailer, trailing_sha256},
 };
 
-/// Output format.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Format {
-    /// Lines of text, for people.
-    Text,
-    /// One JSON object with the same names as in etcd's tools.
-    Json,
-}
-
 /// Options of `snapshot status`.
 #[derive(Debug, Clone)]
 pub struct Status {
     /// Snapshot file.
     pub file: PathBuf,
-    /// Output format.
-    pub format: Format,
 }
 
 impl Status {
@@ -47,14 +36,12 @@ impl Status {
             ));
         }
         let (_, contents) = contents(&self.file)?;
-        Ok(match self.format {
-            Format::Json => to_json(&contents, trailer),
-            Format::Text => to_text(&contents, trailer),
-        })
+        Ok(Report { text: to_text(&contents, trailer), json: to_json(&contents, trailer) })
     }
 }
 
-fn to_json(contents: &Contents, trailer: Trailer) -> Report {
+/// Returns an object with the same names as in etcd's tools.
+fn to_json(contents: &Contents, trailer: Trailer) -> Value {
     let mut status = json!({
         "hash": contents.hash,
         "revision": contents.revision(),
@@ -67,10 +54,10 @@ fn to_json(contents: &Contents, trailer: Trailer) -> Report {
     if let Some(version) = &contents.version {
         status["version"] = json!(version);
     }
-    status.to_string()
+    status
 }
 
-fn to_text(contents: &Contents, trailer: Trailer) -> Report {
+fn to_text(contents: &Contents, trailer: Trailer) -> String {
     let compacted = match contents.compacted {
         0 => "never".to_owned(),
         revision => format!("revision {revision}"),

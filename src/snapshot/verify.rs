@@ -2,6 +2,8 @@
 
 use std::{env, path::PathBuf};
 
+use serde_json::json;
+
 use super::{Report, check_file, contents, import, restore::check_hash};
 use crate::{
     config::check_path,
@@ -50,7 +52,14 @@ impl Verify {
             compare(engine, &imported).map(|()| imported)
         })?;
         let (file, Imported { revision, keys, leases, .. }) = (self.file.display(), imported);
-        Ok(format!("{file} can be restored: revision {revision}, {keys} keys, {leases} leases"))
+        Ok(Report {
+            text: format!(
+                "{file} can be restored: revision {revision}, {keys} keys, {leases} leases"
+            ),
+            json: json!({
+                "file": file.to_string(), "revision": revision, "keys": keys, "leases": leases,
+            }),
+        })
     }
 }
 

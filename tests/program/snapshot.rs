@@ -274,9 +274,9 @@ fn a_terminal_gets_no_snapshot() {
 }
 
 #[test]
-fn snapshot_endpoint_must_be_a_single_http_url() {
+fn snapshot_endpoints_must_be_urls() {
     for (endpoint, reason) in [
-        ("http://127.0.0.1:1,http://127.0.0.1:2", "it names several members"),
+        ("http://127.0.0.1:1,http://", "it is no host with a port"),
         ("ftp://127.0.0.1:1", "it does not begin with http://"),
     ] {
         let text = refusal(&["snapshot", "save", "none/backup.db", "--endpoint", endpoint]);

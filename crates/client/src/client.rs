@@ -33,6 +33,9 @@ const GREETING: Duration = Duration::from_secs(1);
 /// Interval of pings on streams. etcd closes connections that ping more often than every 5 s.
 const PING: Duration = Duration::from_secs(10);
 
+/// Time for the answer to a request of [`Mode::Patient`].
+const FOR_EVER: Duration = Duration::from_secs(365 * 24 * 3600);
+
 /// Maximum size of one answer to a read.
 const MAX_ANSWER: usize = 64 << 20;
 
@@ -41,6 +44,8 @@ const MAX_ANSWER: usize = 64 << 20;
 pub enum Mode {
     /// Read that a member answers without a leader.
     Local,
+    /// Like `Local`, but the answer may take any time, as long as the member answers pings.
+    Patient,
     /// Read that needs a leader.
     Read,
     /// Request that changes something.
@@ -96,6 +101,8 @@ impl Client {
     /// Returns a client for the URLs that a member advertises. Never gives up TLS for them.
     pub fn at(&self, urls: &[String]) -> Option<Self> {
         let parsed = urls.iter().filter_map(|url| Endpoint::parse(url, &self.access).ok());
+        // The unix socket of a remote member is not a file of this machine.
+        let parsed = parsed.filter(|at| self.endpoint().is_unix() || !at.is_unix());
         let usable: Vec<_> = parsed.filter(|at| at.scheme() == self.endpoint().scheme()).collect();
         (!usable.is_empty()).then(|| self.of(usable))
     }
@@ -203,8 +210,12 @@ impl Client {
                 return Err(error);
             };
             let (channel, metadata) = prepared?;
-            // A write gets the whole time: giving up early would only make its outcome unknown.
-            let limit = if mode == Mode::Write { Instant::now() + self.timeout } else { deadline };
+            let limit = match mode {
+                // A write gets the whole time: giving up early would only make its outcome unknown.
+                Mode::Write => Instant::now() + self.timeout,
+                Mode::Patient => Instant::now() + FOR_EVER,
+                Mode::Local | Mode::Read => deadline,
+            };
             let failure = match timeout_at(limit, send(channel, metadata)).await {
                 Ok(Ok(answer)) => {
                     self.has_written |= mode == Mode::Write;
@@ -261,7 +272,7 @@ impl Client {
         }
         let mut headers = http::HeaderMap::new();
         headers.extend(self.pass.header().map(|(name, token)| (name.clone(), token.clone())));
-        if mode != Mode::Local {
+        if matches!(mode, Mode::Read | Mode::Write) {
             // A member without a leader then refuses at once, and surely without effect.
             headers.insert("hasleader", http::HeaderValue::from_static("true"));
         }
@@ -321,7 +332,8 @@ pub(crate) async fn channel(endpoint: Endpoint) -> Result<Channel, String> {
         let cause = std::iter::successors(error.source(), |&cause| cause.source()).last();
         cause.map_or_else(|| error.to_string(), ToString::to_string)
     };
-    let settings = tonic::transport::Endpoint::from_shared(endpoint.to_string()).map_err(broken)?;
+    let origin = format!("{}://{}", endpoint.scheme(), endpoint.authority());
+    let settings = tonic::transport::Endpoint::from_shared(origin).map_err(broken)?;
     let connector = tower::service_fn(move |_: http::Uri| {
         let endpoint = endpoint.clone();
         async move { endpoint.connect(Protocol::Http2).await.map(TokioIo::new) }

@@ -1,11 +1,12 @@
 //! Address of a member, and connections to it.
 
-use std::{fmt, io, sync::Arc, time::Duration};
+use std::{fmt, io, path::Path, sync::Arc, time::Duration};
 
 use http::uri::{Authority, Scheme};
+use rustls::pki_types::ServerName;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::TcpStream,
+    net::{TcpStream, UnixStream},
     time::timeout,
 };
 
@@ -38,15 +39,18 @@ pub struct Access {
 /// Member, with the settings for connections to it.
 #[derive(Debug, Clone)]
 pub struct Endpoint {
-    /// `host:port`.
+    /// `host:port`, or the name that the member behind a unix socket has to prove.
     authority: Authority,
+    /// File of a unix socket.
+    socket: Option<Arc<Path>>,
     tls: Option<Tls>,
     login: Option<Arc<Login>>,
 }
 
 impl Endpoint {
     /// Parses `http://host:port` or `https://host:port`. As with etcdctl, `host:port` is asked over
-    /// TLS if the settings name certificates.
+    /// TLS if the settings name certificates. `unix://path` is a unix socket, and `unixs://path` is
+    /// one with TLS.
     ///
     /// # Errors
     /// When the URL has none of these forms, or needs TLS settings.
@@ -54,16 +58,28 @@ impl Endpoint {
         let wrong = |reason: &str| {
             Failure::new(
                 format!("`{}` is not a member's address: {reason}", url.escape_debug()),
-                "write --endpoints as http://host:port or https://host:port, separated by commas",
+                "write --endpoints as http://host:port, https://host:port or unix://path, \
+                 separated by commas",
             )
         };
+        let secure = || access.tls.as_ref().ok_or_else(|| wrong("TLS is not set up"));
+        if let Some((path, is_secure)) = unix_path(url) {
+            if path.is_empty() {
+                return Err(wrong("it names no file"));
+            }
+            return Ok(Self {
+                authority: unix_authority(path),
+                socket: Some(Path::new(path).into()),
+                tls: is_secure.then(secure).transpose()?.cloned(),
+                login: access.login.clone(),
+            });
+        }
         let (address, tls) = match url.split_once("://") {
             Some((scheme, address)) if scheme.eq_ignore_ascii_case("http") => (address, None),
             Some((scheme, address)) if scheme.eq_ignore_ascii_case("https") => {
-                let tls = access.tls.as_ref().ok_or_else(|| wrong("TLS is not set up"))?;
-                (address, Some(tls))
+                (address, Some(secure()?))
             }
-            Some(_) => return Err(wrong("it does not begin with http:// or https://")),
+            Some(_) => return Err(wrong("it does not begin with http://, https:// or unix://")),
             None => (url, access.tls.as_ref().filter(|tls| tls.is_default())),
         };
         let address = address.trim_end_matches('/');
@@ -73,17 +89,34 @@ impl Endpoint {
             return Err(wrong("it is no host with a port"));
         }
         match authority.port_u16() {
-            Some(1..) => Ok(Self { authority, tls: tls.cloned(), login: access.login.clone() }),
+            Some(1..) => {
+                Ok(Self { authority, socket: None, tls: tls.cloned(), login: access.login.clone() })
+            }
             _ => Err(wrong("it has no port")),
         }
     }
 
-    /// Returns `host:port`.
+    /// Returns whether a URL needs TLS settings. `has_certificates` decides for one without a
+    /// scheme.
+    pub fn needs_tls(url: &str, has_certificates: bool) -> bool {
+        match (unix_path(url), url.split_once("://")) {
+            (Some((_, is_secure)), _) => is_secure,
+            (None, Some((scheme, _))) => scheme.eq_ignore_ascii_case("https"),
+            (None, None) => has_certificates,
+        }
+    }
+
+    /// Returns whether the member is behind a unix socket.
+    pub fn is_unix(&self) -> bool {
+        self.socket.is_some()
+    }
+
+    /// Returns the authority of requests: `host:port`, or a name for a unix socket.
     pub fn authority(&self) -> &Authority {
         &self.authority
     }
 
-    /// Returns the scheme of the member's URL.
+    /// Returns the scheme of requests.
     pub fn scheme(&self) -> Scheme {
         if self.tls.is_some() { Scheme::HTTPS } else { Scheme::HTTP }
     }
@@ -103,12 +136,22 @@ impl Endpoint {
     /// # Errors
     /// When the connection cannot be established.
     pub async fn connect(&self, protocol: Protocol) -> io::Result<Socket> {
+        if let Some(path) = &self.socket {
+            return Box::pin(self.connect_unix(path, protocol)).await;
+        }
         let stream = TcpStream::connect(self.authority.as_str()).await?;
         stream.set_nodelay(true)?;
         let Some(tls) = &self.tls else { return Ok(Socket::Plain(stream)) };
         // Boxed: it runs once per connection, but would enlarge the future of every request.
         let secured = Box::pin(tls.secure(stream, self.authority.host(), protocol)).await?;
         Ok(Socket::Secure(Box::new(secured)))
+    }
+
+    async fn connect_unix(&self, path: &Path, protocol: Protocol) -> io::Result<Socket> {
+        let stream = UnixStream::connect(path).await?;
+        let Some(tls) = &self.tls else { return Ok(Socket::Unix(stream)) };
+        let secured = tls.secure(stream, self.authority.host(), protocol).await?;
+        Ok(Socket::SecureUnix(Box::new(secured)))
     }
 
     /// Checks that the member speaks HTTP/2, with or without TLS as its URL says, and that it
@@ -169,7 +212,6 @@ impl Endpoint {
     /// Returns the failure for a member that speaks TLS although its URL begins with `http://`, or
     /// the reverse; otherwise `None`.
     async fn other_scheme(&self) -> Option<Failure> {
-        let authority = &self.authority;
         if self.tls.is_some() {
             let plain = Self { tls: None, ..self.clone() };
             return (plain.greet().await.ok()? == GREETING).then(|| {
@@ -184,15 +226,37 @@ impl Endpoint {
                 tls_error(&cause).is_some_and(|e| !matches!(e, rustls::Error::InvalidMessage(_)))
             }
         };
-        let remedy = format!("write https://{authority}, and name its CA with --cacert");
+        let remedy = format!("write {secure}, and name its CA with --cacert");
         speaks_tls.then(|| Failure::new(format!("{self} speaks only TLS"), remedy))
     }
 }
 
 impl fmt::Display for Endpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}://{}", self.scheme(), self.authority)
+        match (&self.socket, &self.tls) {
+            (None, _) => write!(f, "{}://{}", self.scheme(), self.authority),
+            (Some(path), None) => write!(f, "unix://{}", path.display()),
+            (Some(path), Some(_)) => write!(f, "unixs://{}", path.display()),
+        }
     }
+}
+
+/// Returns the file in the URL of a unix socket, and whether it speaks TLS. As in etcd's client,
+/// the two slashes are optional. `unix:2379` stays the port of a host with that name.
+fn unix_path(url: &str) -> Option<(&str, bool)> {
+    let (scheme, rest) = url.split_once(':')?;
+    let is_secure = scheme.eq_ignore_ascii_case("unixs");
+    let is_unix = is_secure || scheme.eq_ignore_ascii_case("unix");
+    let path = rest.strip_prefix("//").unwrap_or(rest).trim_end_matches('/');
+    (is_unix && rest.parse::<u16>().is_err()).then_some((path, is_secure))
+}
+
+/// Returns the name of the member behind a unix socket. As in etcd's client, that is the file's
+/// name without a port. It is `localhost` if no certificate could have that name.
+fn unix_authority(path: &str) -> Authority {
+    let file = path.rsplit('/').next().unwrap_or(path);
+    let host = file.split(':').next().filter(|host| ServerName::try_from(*host).is_ok());
+    host.and_then(|host| host.parse().ok()).unwrap_or_else(|| Authority::from_static("localhost"))
 }
 
 #[cfg(test)]
@@ -227,6 +291,23 @@ mod tests {
             let failure = Endpoint::parse(url, &plain).expect_err(url).to_string();
             assert!(failure.contains(reason), "{failure}");
         }
+    }
+
+    #[test]
+    fn unix_sockets_are_spelt_as_in_etcd() {
+        let files = TlsFiles { skips_verification: true, ..TlsFiles::default() };
+        let access = Access { tls: Tls::read(&files).ok(), login: None };
+        for (url, shown, name) in [
+            ("unix:///run/m.sock", "unix:///run/m.sock", "m.sock"),
+            ("UNIX:/run/é", "unix:///run/é", "localhost"),
+            ("unixs://store:1/", "unixs://store:1", "store"),
+            ("unix:2379", "http://unix:2379", "unix"),
+        ] {
+            let endpoint = Endpoint::parse(url, &access).expect(url);
+            assert_eq!(endpoint.to_string(), shown);
+            assert_eq!(endpoint.authority().host(), name);
+        }
+        assert!(Endpoint::parse("unix://", &access).is_err());
     }
 
     #[test]

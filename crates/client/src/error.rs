@@ -120,7 +120,8 @@ impl Error {
     pub fn refused(message: &str) -> Self {
         let message = message.rsplit("etcdserver: ").next().unwrap_or(message);
         if message.contains("user name is empty") {
-            return Self::failed("the cluster requires a login", "name a user with --user");
+            let what = "the cluster requires a login (user name is empty)";
+            return Self::failed(what, "name a user with --user");
         }
         let remedy = REMEDIES.iter().find(|(part, _)| message.contains(part));
         let remedy = remedy.map_or("check the command and `metastore status`", |found| found.1);

@@ -4,7 +4,7 @@
 //! gets a token from it. [`client`] picks a member and decides which requests may be repeated.
 //! [`failure`] has the reasons why a member cannot be used, and [`error`] turns them and the
 //! answers of servers into one line with a remedy and an exit code. [`quantity`] and [`text`] read
-//! what people type and escape what they are shown.
+//! what people type and escape what they are shown, and a [`report`] is a result in text and JSON.
 
 pub mod client;
 pub mod endpoint;
@@ -12,6 +12,7 @@ pub mod error;
 pub mod failure;
 pub mod login;
 pub mod quantity;
+pub mod report;
 pub mod socket;
 pub mod text;
 pub mod tls;
@@ -21,5 +22,6 @@ pub use endpoint::{Access, Endpoint};
 pub use error::{Error, Exit};
 pub use failure::{Failure, Unusable};
 pub use login::{Login, Pass};
+pub use report::{Format, Report};
 pub use socket::Socket;
 pub use tls::{Protocol, Tls, TlsFiles};

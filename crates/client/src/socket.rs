@@ -8,7 +8,7 @@ use std::{
 
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
-    net::TcpStream,
+    net::{TcpStream, UnixStream},
 };
 use tokio_rustls::client::TlsStream;
 
@@ -19,6 +19,22 @@ pub enum Socket {
     Plain(TcpStream),
     /// Connection over TLS. Boxed, so that plain connections stay small.
     Secure(Box<TlsStream<TcpStream>>),
+    /// Connection to a unix socket, without TLS.
+    Unix(UnixStream),
+    /// Connection to a unix socket, over TLS.
+    SecureUnix(Box<TlsStream<UnixStream>>),
+}
+
+/// Calls a polling method of the stream inside a pinned socket.
+macro_rules! poll {
+    ($socket:ident.$method:ident($($argument:expr),*)) => {
+        match $socket.get_mut() {
+            Socket::Plain(stream) => Pin::new(stream).$method($($argument),*),
+            Socket::Secure(stream) => Pin::new(stream).$method($($argument),*),
+            Socket::Unix(stream) => Pin::new(stream).$method($($argument),*),
+            Socket::SecureUnix(stream) => Pin::new(stream).$method($($argument),*),
+        }
+    };
 }
 
 impl Socket {
@@ -29,7 +45,7 @@ impl Socket {
                 stream.try_read(&mut [0]).is_err_and(|e| e.kind() == io::ErrorKind::WouldBlock)
             }
             // Only the TLS stream may read: the bytes may be a session ticket.
-            Self::Secure(stream) => {
+            stream => {
                 let mut byte = [0];
                 let mut cx = Context::from_waker(Waker::noop());
                 Pin::new(stream).poll_read(&mut cx, &mut ReadBuf::new(&mut byte)).is_pending()
@@ -44,10 +60,7 @@ impl AsyncRead for Socket {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        match self.get_mut() {
-            Self::Plain(stream) => Pin::new(stream).poll_read(cx, buffer),
-            Self::Secure(stream) => Pin::new(stream).poll_read(cx, buffer),
-        }
+        poll!(self.poll_read(cx, buffer))
     }
 }
 
@@ -57,23 +70,14 @@ impl AsyncWrite for Socket {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        match self.get_mut() {
-            Self::Plain(stream) => Pin::new(stream).poll_write(cx, bytes),
-            Self::Secure(stream) => Pin::new(stream).poll_write(cx, bytes),
-        }
+        poll!(self.poll_write(cx, bytes))
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match self.get_mut() {
-            Self::Plain(stream) => Pin::new(stream).poll_flush(cx),
-            Self::Secure(stream) => Pin::new(stream).poll_flush(cx),
-        }
+        poll!(self.poll_flush(cx))
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match self.get_mut() {
-            Self::Plain(stream) => Pin::new(stream).poll_shutdown(cx),
-            Self::Secure(stream) => Pin::new(stream).poll_shutdown(cx),
-        }
+        poll!(self.poll_shutdown(cx))
     }
 }

@@ -13,19 +13,46 @@ use crate::{
 /// Longest lease that servers grant, in seconds.
 const MAX_TTL: i64 = 9_000_000_000;
 
+/// Member that is asked if no option or variable names one.
+pub const DEFAULT_ENDPOINT: &str = "http://127.0.0.1:12380";
+
+/// Option by which every command names its cluster.
+#[derive(Debug, Clone, clap::Args)]
+pub struct ClusterOption {
+    /// Client URLs of members, separated by commas; the next one is asked when one is down.
+    #[arg(long, env = "METASTORE_ENDPOINTS", hide_env = true, value_name = "URLS")]
+    #[arg(alias = "endpoint", value_delimiter = ',', default_value = DEFAULT_ENDPOINT)]
+    endpoints: Vec<String>,
+}
+
+impl ClusterOption {
+    /// Returns the URLs, which commas or white space separate.
+    pub fn urls(&self) -> Vec<String> {
+        self.endpoints.iter().flat_map(|urls| urls.split_whitespace()).map(str::to_owned).collect()
+    }
+}
+
+/// Option by which every command chooses its format. `-w` is etcdctl's name for it.
+#[derive(Debug, Clone, Copy, clap::Args)]
+pub struct FormatOption {
+    /// Format of the output: text, or json with one object a line.
+    #[arg(short, long, env = "METASTORE_OUTPUT", hide_env = true, value_name = "FORMAT")]
+    #[arg(short_alias = 'w', alias = "write-out")]
+    #[arg(value_enum, hide_possible_values = true, default_value = "text")]
+    pub output: Format,
+}
+
 /// Options of every client command.
 #[derive(Debug, Clone, clap::Args)]
 #[command(next_help_heading = "Client")]
 pub struct Options {
-    /// Client URLs of members, separated by commas; the next one is asked when one is down.
-    #[arg(long, env = "METASTORE_ENDPOINTS", hide_env = true, value_name = "URLS")]
-    #[arg(value_delimiter = ',', default_value = "http://127.0.0.1:12380")]
-    pub endpoints: Vec<String>,
+    /// Cluster to ask.
+    #[command(flatten)]
+    pub cluster: ClusterOption,
 
-    /// Format of the output; json is one object a line.
-    #[arg(short, long, env = "METASTORE_OUTPUT", hide_env = true, value_name = "FORMAT")]
-    #[arg(value_enum, default_value = "text")]
-    pub output: Format,
+    /// Format of the output.
+    #[command(flatten)]
+    pub format: FormatOption,
 
     /// Time to wait for the answer to each request.
     #[arg(long, env = "METASTORE_TIMEOUT", hide_env = true, value_name = "DURATION")]

@@ -40,7 +40,7 @@ impl Edit {
             Ok(file.into_temp_path())
         })?;
         let saving = async {
-            let Some(value) = self.edited(&path, &old.value)? else { return Ok(None) };
+            let Some(value) = self.edited(&path, &old.value, client)? else { return Ok(None) };
             let put =
                 PutRequest { key: key.clone(), value, lease: old.lease, ..Default::default() };
             write_if(client, &key, old.mod_revision, Request::RequestPut(put)).await.map(Some)
@@ -65,7 +65,7 @@ impl Edit {
     }
 
     /// Runs the editor until the person is done. Returns the value to save, if it has changed.
-    fn edited(&self, file: &Path, old: &[u8]) -> Result<Option<Bytes>> {
+    fn edited(&self, file: &Path, old: &[u8], client: &Client) -> Result<Option<Bytes>> {
         loop {
             run_editor(file)?;
             let value = without_added_mark(old, without_added_newline(old, read_file(file)?));
@@ -84,7 +84,9 @@ impl Edit {
                 return Err(Error::failed(what, "nothing was written without --yes"));
             }
             note(&what);
-            match ask("Save it anyway? Type e to edit it again. [y/e/N]")?.as_str() {
+            let cluster = client.endpoint();
+            let question = format!("Save it anyway at {cluster}? Type e to edit it again. [y/e/N]");
+            match ask(&question)?.as_str() {
                 "y" | "yes" => return Ok(Some(value)),
                 "e" | "edit" => {}
                 _ => return Err(Error::failed("the text is not JSON", "nothing was written")),

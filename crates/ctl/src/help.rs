@@ -58,6 +58,16 @@ const EXAMPLES: &[&str] = &[
     "auth enable",
     "auth disable --user root",
     "auth status",
+    "bench put --duration 30s --endpoints http://127.0.0.1:12380",
+    "cert ca --dir certs",
+    "cert member store1,10.0.0.1 store2,10.0.0.2 store3,10.0.0.3",
+    "cert client root --valid 90d",
+    "snapshot save backup.db --endpoints http://127.0.0.1:12380",
+    "snapshot save --dir backups --keep 14",
+    "snapshot status backup.db -o json",
+    "snapshot verify backup.db --temp-dir /var/tmp",
+    "snapshot restore backup.db --data-dir restored",
+    "snapshot import /var/lib/etcd --data-dir /var/lib/metastore",
 ];
 
 /// Options that `-h` leaves to `--help`, so that it fits on two screens.

@@ -31,7 +31,7 @@ mod watch;
 pub use metastore_client::quantity;
 use metastore_client::{Access, error};
 
-pub use args::{Options, takes_raw_operands};
+pub use args::{ClusterOption, DEFAULT_ENDPOINT, FormatOption, Options, takes_raw_operands};
 pub use error::{Error, Exit};
 pub use help::with_help;
 
@@ -110,9 +110,10 @@ impl Command {
         let mut runtime = tokio::runtime::Builder::new_multi_thread();
         let runtime = runtime.worker_threads(1).enable_all().build();
         let runtime = runtime.map_err(local("start a thread"))?;
-        let client = metastore_client::Client::new(&options.endpoints, access, options.timeout)?;
+        let client =
+            metastore_client::Client::new(&options.cluster.urls(), access, options.timeout)?;
         let mut client = Client(client);
-        let mut out = Output::new(options.output);
+        let mut out = Output::new(options.format.output);
         let outcome = runtime.block_on(Box::pin(self.dispatch(&mut client, &mut out)));
         // A name lookup that hangs must not delay the exit.
         runtime.shutdown_background();

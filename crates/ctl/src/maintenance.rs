@@ -33,7 +33,10 @@ impl Compact {
         let newest = client.revision(&Span::prefix(b""), View::default()).await?;
         let revision = self.revision.unwrap_or((newest - self.keep.unwrap_or(0)).max(1));
         if !self.yes && is_interactive() {
-            confirm(&format!("Discard the history before revision {revision} of {newest}?"))?;
+            let cluster = client.endpoint();
+            confirm(&format!(
+                "Discard the history before revision {revision} of {newest} at {cluster}?"
+            ))?;
             client.disconnect();
         }
         let request = CompactionRequest { revision, physical: false };

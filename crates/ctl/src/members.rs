@@ -147,7 +147,9 @@ fn find<'a>(members: &'a [Member], typed: &str) -> Result<&'a Member> {
 async fn remove(client: &mut Client, member: &Member, yes: bool) -> Result<()> {
     if !yes && is_interactive() {
         let urls = member.peer_ur_ls.join(",");
-        confirm(&format!("Remove member {} at {urls} for good?", id_text(member.id)))?;
+        let id = id_text(member.id);
+        let cluster = client.endpoint();
+        confirm(&format!("Remove member {id} at {urls} from the cluster at {cluster} for good?"))?;
         client.disconnect();
     }
     client.call(Mode::Write, "Cluster/MemberRemove", MemberRemoveRequest { id: member.id }).await

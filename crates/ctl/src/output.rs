@@ -4,7 +4,10 @@
 use std::io::{self, BufWriter, IsTerminal as _, Stdout, Write as _};
 
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
-pub use metastore_client::text::{harmless, shown};
+pub use metastore_client::{
+    Format,
+    text::{harmless, shown},
+};
 use serde_json::Value;
 
 use crate::{
@@ -14,13 +17,6 @@ use crate::{
 
 /// Fields that come first in a JSON line, because people look for them.
 const LEADING: [&str; 6] = ["id", "type", "key", "key_base64", "value", "value_base64"];
-
-/// Format of the output.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub enum Format {
-    Text,
-    Json,
-}
 
 /// Buffered standard output.
 pub struct Output {

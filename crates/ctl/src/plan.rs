@@ -169,7 +169,7 @@ impl Plan {
             return Ok(());
         }
         if total > 0 && !consent.yes && is_interactive() {
-            confirm(&format!("Change {}?", keys(total)))?;
+            confirm(&format!("Cluster at {}: Change {}?", client.endpoint(), keys(total)))?;
             client.disconnect();
         }
         let revisions = write(client, Batches::new(changes), total).await?;

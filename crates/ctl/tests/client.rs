@@ -2,6 +2,8 @@
 
 #[path = "client/cluster.rs"]
 mod cluster;
+#[path = "client/connecting.rs"]
+mod connecting;
 #[path = "client/failures.rs"]
 mod failures;
 #[path = "client/habits.rs"]

@@ -76,26 +76,37 @@ fn refuse_split_list(
 }
 
 /// Option as it was typed.
-struct Typed<'a> {
-    arg: &'a Arg,
+pub struct Typed<'a> {
+    /// Definition of the option.
+    pub arg: &'a Arg,
     name: &'a str,
     /// Value after `=`, or directly after a short option's letter.
-    attached: Option<OsString>,
+    pub attached: Option<OsString>,
 }
 
 impl<'a> Typed<'a> {
-    fn find(command: &'a Command, argument: &OsStr) -> Option<Self> {
+    /// Returns the option of a command that an argument names, by any of its spellings.
+    pub fn find(command: &'a Command, argument: &OsStr) -> Option<Self> {
         let bytes = argument.as_bytes();
         let (arg, attached) = match bytes.strip_prefix(b"--") {
             Some(long) => {
                 let mut parts = long.splitn(2, |byte| *byte == b'=');
                 let name = value::trim(std::str::from_utf8(parts.next()?).ok()?);
-                let is_meant = |arg: &&Arg| arg.get_long() == Some(name);
+                let is_meant = |arg: &&Arg| {
+                    arg.get_long() == Some(name)
+                        || arg.get_all_aliases().is_some_and(|aliases| aliases.contains(&name))
+                };
                 (command.get_arguments().find(is_meant)?, parts.next())
             }
             None => {
                 let (letter, behind) = bytes.strip_prefix(b"-")?.split_first()?;
-                let is_meant = |arg: &&Arg| arg.get_short() == Some(char::from(*letter));
+                let letter = char::from(*letter);
+                let is_meant = |arg: &&Arg| {
+                    arg.get_short() == Some(letter)
+                        || arg
+                            .get_all_short_aliases()
+                            .is_some_and(|aliases| aliases.contains(&letter))
+                };
                 let behind = behind.strip_prefix(b"=").unwrap_or(behind);
                 let attached = (!behind.is_empty()).then_some(behind);
                 (command.get_arguments().find(is_meant)?, attached)
@@ -107,12 +118,12 @@ impl<'a> Typed<'a> {
 }
 
 /// Returns whether clap treats an argument as an option. `-` alone is a file.
-fn is_option(argument: &OsStr) -> bool {
+pub fn is_option(argument: &OsStr) -> bool {
     argument.as_bytes().starts_with(b"-") && argument != "-"
 }
 
 /// Returns whether an option is a switch, which needs no value.
-fn is_switch(arg: &Arg) -> bool {
+pub fn is_switch(arg: &Arg) -> bool {
     !arg.get_action().takes_values() || arg.is_require_equals_set()
 }
 

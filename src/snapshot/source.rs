@@ -1,0 +1,123 @@
+//! Chooses the member that sends a snapshot.
+
+use std::{fmt, time::Duration};
+
+use metastore_client::{Access, Client, Error, Mode};
+use tonic::Streaming;
+
+use super::Report;
+use crate::{
+    config::normalize_url,
+    error::Fatal,
+    proto::etcdserverpb::{SnapshotRequest, SnapshotResponse, StatusRequest, StatusResponse},
+};
+
+/// Cluster to save.
+#[derive(Debug, Clone)]
+pub struct Source {
+    /// Client URLs of its members.
+    pub endpoints: Vec<String>,
+    /// TLS settings and user of the command.
+    pub access: Access,
+    /// Time for a member to accept the connection and the user. The snapshot may take longer.
+    pub timeout: Duration,
+}
+
+impl Source {
+    /// Returns a client of the cluster, without connecting yet.
+    pub(super) fn client(&self) -> Result<Client, Fatal> {
+        let urls: Vec<_> = self.endpoints.iter().map(|url| with_default_port(url)).collect();
+        let client = Client::new(&urls, self.access.clone(), self.timeout);
+        client.map_err(|error| Fatal::new(error.what, error.remedy))
+    }
+}
+
+/// Adds port 80 or 443 to a URL without one. Leaves a wrong URL to the client, which explains it.
+fn with_default_port(url: &str) -> String {
+    let implied = if url.contains("://") { "" } else { "http://" };
+    let full = normalize_url(&format!("{implied}{url}")).ok();
+    full.as_deref().and_then(|full| full.strip_prefix(implied)).unwrap_or(url).to_owned()
+}
+
+/// Member that has sent a snapshot.
+pub(super) struct Origin {
+    pub endpoint: String,
+    cluster_id: u64,
+}
+
+impl Origin {
+    /// Adds the member and its cluster to the object of a report.
+    pub fn added_to(&self, mut report: Report) -> Report {
+        report.json["endpoint"] = self.endpoint.as_str().into();
+        report.with_cluster_id(self.cluster_id)
+    }
+}
+
+impl fmt::Display for Origin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "of cluster {} at {}", self.cluster_id, self.endpoint)
+    }
+}
+
+/// Snapshot that has begun to arrive.
+pub(super) struct Download {
+    pub origin: Origin,
+    pub first: SnapshotResponse,
+    pub rest: Streaming<SnapshotResponse>,
+}
+
+impl Download {
+    /// Asks the members in turn until one sends a snapshot. Those without a leader come last,
+    /// because they may lack acknowledged writes.
+    pub async fn start(client: &Client) -> Result<Self, Fatal> {
+        let mut failures = Vec::new();
+        let mut leaderless = Vec::new();
+        for mut member in client.each() {
+            member.repeats = false;
+            let status = member.call(Mode::Local, "Maintenance/Status", StatusRequest::default());
+            let started = match status.await {
+                Ok(status @ StatusResponse { leader: 0, .. }) => {
+                    leaderless.push((member, status));
+                    continue;
+                }
+                Ok(status) => Self::request(&mut member, status).await,
+                Err(error) => Err(error),
+            };
+            match started {
+                Ok(download) => return Ok(download),
+                Err(error) => failures.push(explained(&member, error)),
+            }
+        }
+        for (mut member, status) in leaderless {
+            match Self::request(&mut member, status).await {
+                Ok(download) => return Ok(download),
+                Err(error) => failures.push(explained(&member, error)),
+            }
+        }
+        let causes: Vec<_> = failures.iter().map(|error| error.what.as_str()).collect();
+        let remedy = failures.last().map_or("name a member with --endpoints", |it| &it.remedy);
+        Err(Fatal::new(format!("cannot get a snapshot: {}", causes.join(", and ")), remedy))
+    }
+
+    async fn request(member: &mut Client, status: StatusResponse) -> Result<Self, Error> {
+        let request = || futures_util::stream::iter([SnapshotRequest::default()]);
+        let (first, rest) = member.stream(Mode::Patient, "Maintenance/Snapshot", request).await?;
+        let cluster_id = status.header.map_or(0, |header| header.cluster_id);
+        let origin = Origin { endpoint: member.endpoint().to_string(), cluster_id };
+        Ok(Self { origin, first, rest })
+    }
+}
+
+/// Makes an error name its member, and a remedy that suits a back-up.
+fn explained(member: &Client, error: Error) -> Error {
+    let endpoint = member.endpoint().to_string();
+    if error.says(&endpoint) {
+        return error;
+    }
+    let remedy = if error.says("permission denied") || error.says("requires a login") {
+        "name a user with the role root with --user"
+    } else {
+        "ask another member with --endpoints, or save again later"
+    };
+    Error::failed(format!("{endpoint}: {}", error.what), remedy)
+}
