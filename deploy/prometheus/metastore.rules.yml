@@ -157,7 +157,7 @@ groups:
         annotations:
           summary: Member {{ $labels.instance }} is full or overloaded
           description: >-
-            If `etcdctl alarm list` shows NOSPACE, the store has exceeded its quota: delete keys,
+            If `metastore alarm list` shows NOSPACE, the store has exceeded its quota: delete keys,
             compact, and disarm the alarm. Otherwise clients have exceeded a limit.
           runbook: docs/operations.md#clear-a-nospace-alarm
 
