@@ -100,7 +100,9 @@ pub struct Cli {
 /// Gives the tools the same kind of help as the commands of the client.
 fn with_examples(command: clap::Command) -> clap::Command {
     match command.get_name() {
-        "bench" | "cert" | "snapshot" => metastore_ctl::with_help(command),
+        "bench" | "cert" | "completions" | "man" | "playground" | "snapshot" => {
+            metastore_ctl::with_help(command)
+        }
         _ => command,
     }
 }

@@ -72,9 +72,16 @@ impl Config {
         let own = self.peer_url();
         if own.is_empty() {
             let ids: Vec<_> = self.cluster.iter().map(|entry| entry.id.to_string()).collect();
+            let typed = self.id.to_string();
+            let remedy = match self.cluster.iter().any(|entry| format!("{:x}", entry.id) == typed) {
+                true => format!("etcdctl prints ids in hexadecimal: write --id 0x{typed}"),
+                false => {
+                    "use one of these ids, or add this member's own URL to the list".to_owned()
+                }
+            };
             return Err(Fatal::new(
-                format!("--id {} is not in --cluster, which lists {}", self.id, ids.join(", ")),
-                "use one of these ids, or add this member's own URL to the list",
+                format!("--id {typed} is not in --cluster, which lists {}", ids.join(", ")),
+                remedy,
             ));
         }
         if self.join && self.cluster.len() == 1 {

@@ -1,8 +1,8 @@
-//! Checks the help of the client's commands.
+//! Checks the help of the commands.
 
 use std::ffi::OsString;
 
-use clap::{Command, CommandFactory as _, Subcommand as _};
+use clap::{Command, CommandFactory as _};
 use metastore::cli::{Cli, Settings};
 
 /// Lines of two screens of 80 columns.
@@ -12,7 +12,6 @@ fn check(command: &Command, parents: &str) {
     let path = format!("{parents} {}", command.get_name());
     let help = command.clone().term_width(80).render_help().to_string();
     assert!(help.lines().count() <= MAX_LINES, "{help}");
-    assert!(help.contains("METASTORE_ENDPOINTS"), "{help}");
     for variable in command.get_arguments().filter_map(|arg| arg.get_env()?.to_str()) {
         assert!(help.contains(variable), "{variable} is missing in {help}");
     }
@@ -33,11 +32,11 @@ fn check(command: &Command, parents: &str) {
 }
 
 #[test]
-fn help_of_each_client_command_is_short_and_has_variables_and_examples_that_parse() {
+fn help_of_each_command_is_short_and_has_variables_and_examples_that_parse() {
     let program = Cli::command();
-    let is_of_client =
-        |command: &&Command| metastore_ctl::Command::has_subcommand(command.get_name());
-    let commands: Vec<_> = program.get_subcommands().filter(is_of_client).collect();
+    // `etcd` prints etcd's own list of flags.
+    let commands: Vec<_> =
+        program.get_subcommands().filter(|command| command.get_name() != "etcd").collect();
     assert!(!commands.is_empty());
     for command in commands {
         check(command, "metastore");

@@ -420,6 +420,8 @@ fn a_list_that_a_space_has_split_is_refused_with_the_remedy() {
     for line in [
         "--cluster http://127.0.0.1:1, http://127.0.0.1:2",
         "--cluster=http://127.0.0.1:1 ,http://127.0.0.1:2",
+        "put key --endpoints 127.0.0.1:1, 127.0.0.1:2",
+        "snapshot save --endpoint 127.0.0.1:1, 127.0.0.1:2",
         "get --endpoints http://127.0.0.1:1, http://127.0.0.1:2 key",
     ] {
         let output = run(&Vec::from_iter(line.split(' ')), &[]);
@@ -427,4 +429,12 @@ fn a_list_that_a_space_has_split_is_refused_with_the_remedy() {
         assert_eq!(output.status.code(), Some(2), "{text}");
         assert!(text.contains("space") && text.contains("quotes"), "{text}");
     }
+}
+
+#[test]
+fn an_id_in_hexadecimal_digits_gets_its_spelling() {
+    let cluster = "--cluster=15=http://127.0.0.1:1,16=http://127.0.0.1:2";
+    let output = run(&["--id=10", cluster], &[]);
+    let text = String::from_utf8_lossy(&output.stderr);
+    assert!(text.contains("hexadecimal: write --id 0x10"), "{text}");
 }

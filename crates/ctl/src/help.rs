@@ -62,6 +62,9 @@ const EXAMPLES: &[&str] = &[
     "cert ca --dir certs",
     "cert member store1,10.0.0.1 store2,10.0.0.2 store3,10.0.0.3",
     "cert client root --valid 90d",
+    "completions bash > /etc/bash_completion.d/metastore",
+    "man --dir man1",
+    "playground --members 5",
     "snapshot save backup.db --endpoints http://127.0.0.1:12380",
     "snapshot save --dir backups --keep 14",
     "snapshot status backup.db -o json",
@@ -71,8 +74,25 @@ const EXAMPLES: &[&str] = &[
 ];
 
 /// Options that `-h` leaves to `--help`, so that it fits on two screens.
-const IN_LONG_HELP_ONLY: [&str; 6] =
-    ["cacert", "cert", "key", "user", "password", "insecure-skip-tls-verify"];
+const IN_LONG_HELP_ONLY: &[&str] = &[
+    // TLS and the login.
+    "cacert",
+    "cert",
+    "key",
+    "user",
+    "password",
+    "insecure-skip-tls-verify",
+    // Details of a load of `bench`.
+    "connections",
+    "threads",
+    "warm-up",
+    "key-size",
+    "key-space",
+    "consistency",
+    "list-keys",
+    "read-percent",
+    "watchers",
+];
 
 /// Adds examples and the names of variables to the help of a command and of its subcommands. The
 /// command must have all its options.
@@ -94,7 +114,11 @@ fn extend(command: Command, parents: &str) -> Command {
     let is_long_only =
         |arg: &Arg| arg.get_long().is_some_and(|long| IN_LONG_HELP_ONLY.contains(&long));
     let has_more = command.get_arguments().any(is_long_only);
-    let hint = if has_more { "\n\n--help adds the options for TLS and the login." } else { "" };
+    let hint = if has_more {
+        "\n\n--help has more options, such as those for TLS and the login."
+    } else {
+        ""
+    };
     command
         .after_help(format!("{text}{hint}"))
         .after_long_help(text)

@@ -99,7 +99,7 @@ async fn window(
     span: &Span,
     last: i64,
 ) -> Result<Spool<Event>> {
-    let mut spool = Spool::new()?;
+    let mut spool = Spool::new();
     while watcher.next <= last {
         let events = timeout(client.timeout, watcher.events(client)).await;
         for event in events.map_err(|_| client.late())?? {
@@ -151,7 +151,7 @@ impl Revert {
         let mut then = scan_past(then_client, &span, self.to).await?;
         let mut now = Scan::new(now_client, span, View::default()).await?;
         let (mut old, mut new) = (then.next(then_client).await?, now.next(now_client).await?);
-        let mut plan = Plan::new(self.consent)?;
+        let mut plan = Plan::new(self.consent);
         let mut guard = LeaseGuard::new(self.leased);
         let mut other_names = 0;
         let mut has_selected = false;

@@ -71,12 +71,12 @@ impl Import {
         let Raw(prefix) = self.prefix.clone().unwrap_or_default();
         let folder = self.pruned_folder(&prefix)?;
         let input = open(&self.file).map_err(local(format!("read {name}")))?;
-        let content = Content::new(prefix, folder.clone())?.read(input, &name, self.format)?;
+        let content = Content::new(prefix, folder.clone()).read(input, &name, self.format)?;
         self.check_placement(&content, &name)?;
         content.notes.iter().for_each(|text| note(text));
 
         let mut comparison = Comparison {
-            plan: Plan::new(self.consent)?,
+            plan: Plan::new(self.consent),
             guard: LeaseGuard::new(self.leased),
             largest: None,
         };

@@ -138,6 +138,10 @@ fn find<'a>(members: &'a [Member], typed: &str) -> Result<&'a Member> {
     });
     let what = match (meant.next(), meant.next()) {
         (Some(member), None) => return Ok(member),
+        (None, _) if members.iter().any(|member| format!("{:x}", member.id) == typed) => {
+            let remedy = format!("etcdctl prints ids in hexadecimal: write 0x{typed} for that one");
+            return Err(Error::failed(format!("there is no member `{typed}`"), remedy));
+        }
         (None, _) => format!("there is no member `{typed}`"),
         _ => format!("several members are called `{typed}`"),
     };

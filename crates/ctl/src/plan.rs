@@ -98,9 +98,9 @@ pub struct Plan {
 }
 
 impl Plan {
-    pub fn new(consent: Consent) -> Result<Self> {
-        let changes = Spool::new()?;
-        Ok(Self { consent, changes, created: 0, updated: 0, deleted: 0, unchanged: 0 })
+    pub fn new(consent: Consent) -> Self {
+        let changes = Spool::new();
+        Self { consent, changes, created: 0, updated: 0, deleted: 0, unchanged: 0 }
     }
 
     fn total(&self) -> u64 {
@@ -207,7 +207,7 @@ fn excerpt(value: &[u8], skipped: usize) -> String {
         let is_inside_character = |at: &usize| value.get(*at).is_some_and(|byte| byte >> 6 == 0b10);
         (at..at + 4).find(|at| !is_inside_character(at)).unwrap_or(at).min(value.len())
     };
-    let start = boundary(skipped);
+    let start = if skipped == 0 { 0 } else { boundary(skipped) };
     let end = boundary(start + EXCERPT_BYTES);
     let before = if start > 0 { "..." } else { "" };
     let behind = if end < value.len() { "..." } else { "" };

@@ -35,9 +35,9 @@ pub struct Spool<M> {
 }
 
 impl<M: Message + Default> Spool<M> {
-    pub fn new() -> Result<Self> {
+    pub fn new() -> Self {
         let memory = Vec::new();
-        Ok(Self { file: None, file_bytes: 0, memory, front: 0, back: 0, messages: PhantomData })
+        Self { file: None, file_bytes: 0, memory, front: 0, back: 0, messages: PhantomData }
     }
 
     /// Appends a message. Must not follow [`Self::pop_back`].
@@ -147,7 +147,7 @@ mod tests {
     #[test]
     fn messages_keep_their_order_across_file_and_memory() {
         let message = |number: u8| vec![number; MAX_MEMORY_BYTES / 2];
-        let mut spool = Spool::new().unwrap();
+        let mut spool = Spool::new();
         for number in 0..5 {
             spool.push(&message(number)).unwrap();
             assert_eq!(spool.file.is_some(), number > 0);

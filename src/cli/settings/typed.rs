@@ -64,7 +64,10 @@ fn refuse_split_list(
     let has_comma = value.as_bytes().ends_with(b",") || next.as_bytes().starts_with(b",");
     let rest = printable(&next.to_string_lossy());
     // A comma at the end of a list is allowed, so an operand may follow it.
-    let may_be_operand = command.get_positionals().next().is_some() && !rest.contains("://");
+    let port = rest.trim_end_matches([',', '/']).rsplit_once(':').map(|(_, port)| port);
+    let is_address = rest.contains("://") || port.is_some_and(|port| port.parse::<u16>().is_ok());
+    let is_endpoint = is_address && option == "--endpoints";
+    let may_be_operand = command.get_positionals().next().is_some() && !is_endpoint;
     if !has_comma || may_be_operand || is_option(next) {
         return Ok(());
     }

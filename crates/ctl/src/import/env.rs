@@ -91,8 +91,9 @@ fn quoted(text: &mut Text, quote: u8) -> Result<Vec<u8>, Fault> {
             _ => break,
         }
     }
+    let is_spaced = text.peek().is_some_and(is_space);
     text.skip_while(is_space);
-    if text.is_at_line_end() || text.peek() == Some(b'#') {
+    if text.is_at_line_end() || (is_spaced && text.peek() == Some(b'#')) {
         Ok(value)
     } else if text.line > line {
         // The quote that seemed to close this value opens a later one.

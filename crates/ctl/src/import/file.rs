@@ -112,18 +112,18 @@ pub struct Content {
 }
 
 impl Content {
-    pub fn new(prefix: Bytes, folder: Option<Bytes>) -> Result<Self> {
-        Ok(Self {
+    pub fn new(prefix: Bytes, folder: Option<Bytes>) -> Self {
+        Self {
             prefix,
             folder,
-            entries: Spool::new()?,
+            entries: Spool::new(),
             keys: Keys::default(),
             with_prefix: 0,
             in_folder: 0,
             is_partial: false,
             notes: Vec::new(),
             error: None,
-        })
+        }
     }
 
     /// Reads a whole file in this format, or in the one that it shows.
@@ -208,13 +208,18 @@ fn recognise(head: &[u8], name: &str) -> Result<Option<FileFormat>, Fault> {
         let is_flow_style = !matches!(rest.trim_ascii_start(), [b'"' | b'{', ..]);
         return Ok(named.filter(|named| *named == FileFormat::Yaml && is_flow_style));
     }
-    // Below a title, a header counts for less than the name: it may be part of a long value.
-    if Header::find(head).is_some_and(|header| header.line == 1 || named.is_none()) {
-        return Ok(Some(FileFormat::Csv));
-    }
     let mut lines = head.split(|byte| is_line_end(*byte)).map(<[u8]>::trim_ascii);
     let first = lines.find(|line| !line.is_empty() && !line.starts_with(b"#"));
     let first = String::from_utf8_lossy(first.unwrap_or_default());
+    // A header may be part of a comment or of a long value. `sep=` names the delimiter for Excel.
+    let is_env = env::is_assignment(&first) && !first.starts_with("sep=");
+    let is_table = |header: Header| match named {
+        Some(_) => header.line == 1 && !header.may_be_yaml(),
+        None => !(is_env || (yaml::is_beginning(&first) && header.may_be_yaml())),
+    };
+    if Header::find(head).is_some_and(is_table) {
+        return Ok(Some(FileFormat::Csv));
+    }
     match named {
         Some(_) => Ok(named),
         // As YAML, an entry below a comment would become the two keys `key` and `value`.

@@ -25,6 +25,7 @@ const ETCDCTL_ANSWER: [&str; 4] = ["header", "kvs", "more", "count"];
 const CONSUL_ENTRY: [&str; 5] = ["key", "flags", "value", "namespace", "partition"];
 
 const AS_OBJECT: &str = "correct the file, or add --format object if each field is a key";
+const TEXT_OR_ETCDCTL: &str = "add --format jsonl for text, or --format etcdctl for base64";
 const TEXT_OR_CONSUL: &str = "add --format jsonl for text, or --format consul for base64";
 
 /// Reads JSON of this kind, or of the kind that it shows.
@@ -69,6 +70,9 @@ struct Counts {
     decodable: u64,
     /// Of etcdctl, without a value.
     valueless: u64,
+    /// Taken for etcdctl's only by their fields, and those among them whose key looks encoded.
+    like_etcdctl: u64,
+    encoded: u64,
     /// Of Consul, and those among them whose flags are not 0.
     consul: u64,
     flagged: u64,
@@ -105,6 +109,10 @@ impl Reader<'_> {
             matches!(&*normalised(name), "key" | "key_base64") && !matches!(node.kind, Kind::Map(_))
         });
         if !is_plain {
+            // A download that has failed leaves such a file.
+            if matches!(&fields[..], [(name, _)] if name == "error") {
+                return Err(Fault::at(line, "the file holds only an error").with_remedy(AS_OBJECT));
+            }
             if has_entries || (has_header(&fields) && !has_key) {
                 return self.check_answer(&Object::new(fields, line)?, has_entries);
             }
@@ -192,7 +200,17 @@ impl Reader<'_> {
             && ETCDCTL_ENTRY[..4].iter().all(|name| object.get(name).is_some())
             && object.scalar("lease") != Some("0")
             && object.decoded("key").is_some();
-        if place == Place::EtcdctlAnswer || is_of_etcdctl {
+        if place == Place::EtcdctlAnswer {
+            return Ok(FileFormat::Etcdctl);
+        }
+        if is_of_etcdctl {
+            self.counts.like_etcdctl += 1;
+            // In JSON lines, a word in lower case that decodes to no text may be meant as it stands.
+            let is_word = object
+                .scalar("key")
+                .is_some_and(|key| !key.contains(|c: char| c.is_uppercase() || c == '='));
+            let is_text = object.decoded("key").as_deref().is_some_and(is_printable);
+            self.counts.encoded += u64::from(is_text || !is_word || place == Place::Array);
             return Ok(FileFormat::Etcdctl);
         }
         // Consul's HTTP API writes this field.
@@ -256,13 +274,16 @@ impl Reader<'_> {
 
     /// Checks what only the whole file shows.
     fn finish(self) -> Result<(), Fault> {
-        let Counts { all, decodable, valueless, consul, flagged } = self.counts;
+        let Counts { all, decodable, valueless, like_etcdctl, encoded, consul, flagged } =
+            self.counts;
         if self.format.is_none() {
+            if like_etcdctl > 0 && (like_etcdctl < all || encoded == 0) {
+                return Err(Fault::of_file("keys and values may be text or base64")
+                    .with_remedy(TEXT_OR_ETCDCTL));
+            }
             if let Some(line) = self.first_encoded.filter(|_| decodable == all) {
-                let remedy = "add --format jsonl for text, or --format etcdctl for base64";
-                return Err(
-                    Fault::at(line, "key and value may be text or base64").with_remedy(remedy)
-                );
+                return Err(Fault::at(line, "key and value may be text or base64")
+                    .with_remedy(TEXT_OR_ETCDCTL));
             }
             if all > 0 && valueless == all {
                 let remedy =

@@ -17,9 +17,10 @@ const TITLE_ROWS: usize = 20;
 /// Maximum number of cells in a row, which is the number of columns in Excel.
 const MAX_CELLS: usize = 1 << 14;
 
+const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
+
 const QUOTING: &str = "put the whole value in quotes, and double each quote inside it";
 
-#[derive(Default, PartialEq)]
 struct Cell {
     bytes: Vec<u8>,
     is_quoted: bool,
@@ -44,7 +45,12 @@ fn next_row(text: &mut Text, delimiter: u8) -> Result<Option<(Vec<Cell>, u64)>, 
         return Ok(None);
     }
     let line = text.line;
-    let mut row = vec![next_cell(text, delimiter)?];
+    let mut first = next_cell(text, delimiter)?;
+    // Files that were joined repeat their byte order mark.
+    if !first.is_quoted && first.bytes.starts_with(BYTE_ORDER_MARK) {
+        first.bytes.drain(..BYTE_ORDER_MARK.len());
+    }
+    let mut row = vec![first];
     while text.skip(delimiter) {
         if row.len() == MAX_CELLS {
             return Err(Fault::at(line, "a row has too many fields").with_remedy(QUOTING));
@@ -83,7 +89,7 @@ fn next_cell(text: &mut Text, delimiter: u8) -> Result<Cell, Fault> {
     }
 }
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq)]
 struct Column {
     name: &'static str,
     index: usize,
@@ -142,14 +148,36 @@ impl Header {
         None
     }
 
+    /// Returns whether the header's line is indented or a comment, as YAML would need it to be.
+    pub fn may_be_yaml(&self) -> bool {
+        self.row.first().is_some_and(|cell| matches!(cell.bytes.first(), Some(b' ' | b'#')))
+    }
+
+    /// Returns whether a row above the header looks like data. A title has another number of cells,
+    /// empty ones, or a space behind its comma.
+    fn fits(&self, row: &[Cell]) -> bool {
+        row.len() == self.row.len()
+            && row.iter().all(|cell| !cell.is_blank() && cell.padding().0 == 0)
+    }
+
     fn add(&self, row: &[Cell], line: u64, content: &mut Content) -> Result<(), Fault> {
-        // Files that were joined repeat their header, and perhaps the byte order mark before it.
-        let is_header = row.len() == self.row.len()
-            && row.iter().zip(&self.row).all(|(cell, name)| {
-                cell.bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&cell.bytes) == name.bytes
-            });
-        if is_header || row.iter().all(Cell::is_blank) {
+        // Files that were joined repeat their header.
+        if let Some((key, value)) = Column::find(row, "key").zip(Column::find(row, "value")) {
+            let is_same = key == self.key && value == self.value;
+            let fault = || Fault::at(line, "another header has other columns");
+            return is_same.then_some(()).ok_or_else(fault);
+        }
+        // Markdown draws a line below the header.
+        let is_rule = |cell: &Cell| {
+            cell.is_blank()
+                || (cell.bytes.len() > 2 && cell.bytes.iter().all(|byte| b"-: ".contains(byte)))
+        };
+        if row.iter().all(Cell::is_blank) || (self.delimiter == b'|' && row.iter().all(is_rule)) {
             return Ok(());
+        }
+        if row.first().is_some_and(|cell| !cell.is_quoted && cell.bytes.starts_with(b"# ")) {
+            return Err(Fault::at(line, "CSV has no comments, but a row begins with `# `")
+                .with_remedy("remove the line, or put its first field in quotes"));
         }
         if !row.iter().skip(self.row.len()).all(Cell::is_blank) {
             return Err(
@@ -211,6 +239,15 @@ pub fn read(text: &mut Text, head: &[u8], content: &mut Content) -> Result<(), F
     let header = Header::find(head).ok_or_else(|| {
         Fault::of_file("it has no CSV header with \"key\" and \"value\" once each")
     })?;
+    let mut title = Text::new(head);
+    while let Ok(Some((row, line))) = next_row(&mut title, header.delimiter)
+        && line < header.line
+    {
+        if header.fits(&row) {
+            return Err(Fault::at(line, "a row stands above the header")
+                .with_remedy("move the header to the first line, or remove the title"));
+        }
+    }
     while text.line < header.line && text.take().is_some() {}
     next_row(text, header.delimiter)?;
     while let Some((row, line)) = next_row(text, header.delimiter)? {

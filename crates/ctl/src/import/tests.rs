@@ -7,7 +7,7 @@ use serde_json::json;
 use super::*;
 
 fn entries(name: &str, file: &[u8], format: Option<FileFormat>) -> Result<Vec<Entry>> {
-    let mut spool = Content::new(Bytes::new(), None)?.read(file, name, format)?.entries;
+    let mut spool = Content::new(Bytes::new(), None).read(file, name, format)?.entries;
     Ok(std::iter::from_fn(|| spool.pop_front().unwrap()).collect())
 }
 
@@ -84,6 +84,14 @@ fn values_stay_as_they_were_meant() {
         ),
         ("A=#fff\nB=x#y # z\nC= # z\nD=$A b=c", "A=#fff|B=x#y|C=|D=$A b=c"),
         ("A=\"x\\n\\\"\\d\"\r\nB='x\\n\r\ny'", r#"A=x\n"\\d|B=x\\n\ny"#),
+        ("host: db\nseed: |\n  key,value\n  a,1\n", r"host=db|seed=key,value\na,1\n"),
+        ("# id,key,value\nhost: db\n", "host=db"),
+        ("A=\"x\nkey,value\na,1\"\n", r"A=x\nkey,value\na,1"),
+        ("# id,key,value\nL=a,b,c\n", "L=a,b,c"),
+        ("Saved: May 3, 2026\nkey,value\na,1\n", "a=1"),
+        ("#,key,value\n1,a,b: c\n", "a=b: c"),
+        ("key,value\na,1\n\u{feff}Key,Value\n\u{feff}b,2\n", "a=1|b=2"),
+        ("| key | value |\n|---|:--|\n| a | 1 |\n", "a=1"),
         ("COLUMNS=id,key,value\n", "COLUMNS=id,key,value"),
         (
             "a: no\nb: 010\nc: 1.10\nd: 'null'\ne: ~\nf: |\n  x\n",
@@ -99,6 +107,7 @@ fn values_stay_as_they_were_meant() {
 #[test]
 fn the_name_or_the_option_settles_the_format() {
     assert_eq!(listed("a.YML", "a: |\n  key,value\n", None), r"a=key,value\n");
+    assert_eq!(listed("a.env", "# id,key,value\nL=a,b,c", None), "L=a,b,c");
     assert_eq!(listed("a.yaml", "{a: 1}", None), "a=1");
     let file = r#"{"key":"YQ==","value":"MQ=="}"#;
     for (format, expected) in [
@@ -140,6 +149,20 @@ fn doubtful_files_are_refused_with_the_line() {
         (&b"a,1\n"[..], "header"),
         (b"key,value\r\na,1\r\n\r\na,2\r\n", "second time at line 4"),
         (b"\n", "empty"),
+        (b"a,1\nkey,value\nm,3\n", "above the header at line 1"),
+        (b"key,value\na,1\nvalue,key\n2,b\n", "other columns at line 3"),
+        (b"key,value\n# one, two\n", "no comments"),
+        (b"A=\"pa\"#ss\"\n", "text follows a closing quote"),
+        (br#"{"error":{"code":"key_not_found"}}"#, "only an error"),
+        (
+            br#"{"key":"name","create_revision":2,"mod_revision":2,"version":1,"value":"blue"}"#,
+            "text or base64",
+        ),
+        (
+            br#"{"key":"YQ==","create_revision":2,"mod_revision":2,"version":1,"value":"MQ=="}
+            {"key":"a-b","create_revision":2,"mod_revision":2,"version":1,"value":"1"}"#,
+            "text or base64",
+        ),
         (b"key,value\na,1,5\n", "more fields than the header at line 2"),
         (b"key,value\na\n", "the value is missing at line 2"),
         (b"key,value\na,\"1\nb,2\n", "quote is not closed at line 2"),

@@ -16,6 +16,10 @@ async fn commands_of_etcdctl_and_the_shell_work_or_give_a_hint() {
     sh.fails("$M rm app/", 3, "--prefix");
     assert_eq!(sh.json("$M rm apple")["deleted"], 1);
     assert_eq!(sh.ok("$M member ls"), sh.ok("$M member list"));
+    let learner = r#"{"id":16,"peer_url":"http://127.0.0.1:1","learner":true}"#;
+    cluster.http(1).expect(201, Method::POST, "/-/members", learner).await;
+    sh.fails("$M member remove 10", 1, "write 0x10");
+    sh.ok("$M member remove 0x10");
     assert_eq!(sh.json("$M endpoint health")["healthy"], true);
     assert_eq!(sh.json("$M endpoint health --cluster")["healthy"], true);
     assert_eq!(sh.json("$M endpoint status --cluster")["role"], "leader");
