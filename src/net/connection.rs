@@ -93,7 +93,9 @@ impl Held for () {
 impl Service for Router {
     type Held = ();
 
-    async fn answer(&self, request: Request, _: &RequestCount) -> (Response, ()) {
+    async fn answer(&self, request: Request, tally: &RequestCount) -> (Response, ()) {
+        // A router serves the peer port, which has no users: its handshake has admitted the client.
+        tally.mark_identified();
         // A `Router` is always ready.
         let Ok(response) = self.clone().call(request).await;
         (response, ())
