@@ -214,7 +214,7 @@ spec:
               args: [snapshot, save, --dir, /snapshots, --keep, "14"]
               env:
                 # With users, add METASTORE_USER and METASTORE_PASSWORD from a secret.
-                - {name: METASTORE_ENDPOINT, value: "http://metastore:12380"}
+                - {name: METASTORE_ENDPOINTS, value: "http://metastore:12380"}
               securityContext:
                 allowPrivilegeEscalation: false
                 readOnlyRootFilesystem: true
