@@ -13,7 +13,7 @@ use super::value;
 /// Variable of `--endpoints`.
 pub const ENDPOINTS: &str = "METASTORE_ENDPOINTS";
 
-/// Older spelling of [`ENDPOINTS`], which the units and manifests for back-ups set.
+/// Older spelling of [`ENDPOINTS`], which installed units and manifests for back-ups may set.
 pub const ENDPOINT: &str = "METASTORE_ENDPOINT";
 
 /// Returns the variable to read for a command without `--endpoints`. Adds a warning if the command

@@ -4,7 +4,7 @@ use std::ffi::{OsStr, OsString};
 
 use clap::Command;
 
-use super::typed::{Typed, is_option, is_switch};
+use super::typed::{Typed, is_option, is_split, is_switch};
 
 /// Returns the subcommand that a command line names, and the number of arguments before its
 /// options, the program's name included. Moves the names of the subcommands before all options,
@@ -61,12 +61,6 @@ fn definitions<'a>(command: &'a Command, argument: &OsStr) -> Vec<Typed<'a>> {
 
 fn subcommand<'a>(command: &'a Command, argument: &OsStr) -> Option<&'a Command> {
     command.find_subcommand(argument.to_str()?.trim())
-}
-
-fn is_split(before: &OsStr, behind: &OsStr) -> bool {
-    let has_comma =
-        before.as_encoded_bytes().ends_with(b",") || behind.as_encoded_bytes().starts_with(b",");
-    has_comma && !is_option(behind)
 }
 
 #[cfg(test)]

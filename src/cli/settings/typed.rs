@@ -54,6 +54,12 @@ pub fn clean(command: &Command, typed: Vec<OsString>) -> Result<Vec<OsString>, R
     Ok(line)
 }
 
+/// Returns whether two arguments may be one list that the shell has split at a space beside a comma.
+pub fn is_split(before: &OsStr, behind: &OsStr) -> bool {
+    let has_comma = before.as_bytes().ends_with(b",") || behind.as_bytes().starts_with(b",");
+    has_comma && !is_option(behind)
+}
+
 /// Refuses a list that the shell has split at a space beside a comma, as in `--cluster A, B`.
 fn refuse_split_list(
     command: &Command,
@@ -61,14 +67,13 @@ fn refuse_split_list(
     value: &OsStr,
     next: &OsStr,
 ) -> Result<(), clap::Error> {
-    let has_comma = value.as_bytes().ends_with(b",") || next.as_bytes().starts_with(b",");
     let rest = printable(&next.to_string_lossy());
     // A comma at the end of a list is allowed, so an operand may follow it.
     let port = rest.trim_end_matches([',', '/']).rsplit_once(':').map(|(_, port)| port);
     let is_address = rest.contains("://") || port.is_some_and(|port| port.parse::<u16>().is_ok());
     let is_endpoint = is_address && option == "--endpoints";
     let may_be_operand = command.get_positionals().next().is_some() && !is_endpoint;
-    if !has_comma || may_be_operand || is_option(next) {
+    if !is_split(value, next) || may_be_operand {
         return Ok(());
     }
     let text = format!(

@@ -66,15 +66,17 @@ enum Place {
 #[derive(Default)]
 struct Counts {
     all: u64,
-    /// Read as text, although key and value are both valid base64.
+    /// Entries that were read as text, although key and value are both valid base64.
     decodable: u64,
-    /// Of etcdctl, without a value.
+    /// Entries of etcdctl without a value.
     valueless: u64,
-    /// Taken for etcdctl's only by their fields, and those among them whose key looks encoded.
+    /// Entries that were taken for etcdctl's only by their fields.
     like_etcdctl: u64,
+    /// Entries among `like_etcdctl` whose key looks encoded.
     encoded: u64,
-    /// Of Consul, and those among them whose flags are not 0.
+    /// Entries of Consul.
     consul: u64,
+    /// Entries of Consul whose flags are not 0.
     flagged: u64,
 }
 
