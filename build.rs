@@ -20,18 +20,16 @@ const SHORT: usize = 12;
 fn main() {
     let told = |name: &str| std::env::var(name).unwrap_or_default();
     let version = told("CARGO_PKG_VERSION");
-    let checkout = Checkout::read(Path::new(&told("CARGO_MANIFEST_DIR")));
-    println!("cargo:rerun-if-changed=build.rs");
-    // An optimised build may be shipped, so it names exactly the commit that is checked out. A
-    // development build names the commit at the last change of `src`, so a commit rebuilds nothing.
-    if told("PROFILE") == "release" {
-        for file in checkout.iter().flat_map(|checkout| &checkout.moving) {
-            println!("cargo:rerun-if-changed={}", file.display());
-        }
-    } else {
-        println!("cargo:rerun-if-changed=src");
+    // Watches the code and not the branch, so that a commit rebuilds nothing. The program names the
+    // commit that was checked out when its code last changed.
+    for path in ["build.rs", "src", "Cargo.lock"] {
+        println!("cargo:rerun-if-changed={path}");
     }
-    let revision = checkout.and_then(|checkout| checkout.revision).or_else(archived);
+    // In development, an edit of another crate's tests should not rebuild the server.
+    if told("PROFILE") == "release" {
+        println!("cargo:rerun-if-changed=crates");
+    }
+    let revision = checked_out(Path::new(&told("CARGO_MANIFEST_DIR"))).or_else(archived);
     match revision {
         Some(revision) => {
             println!("cargo:rustc-env=BUILD_VERSION={version} ({})", &revision[..SHORT]);
@@ -58,40 +56,21 @@ fn archived() -> Option<String> {
     is_revision(ARCHIVED).then(|| ARCHIVED.to_owned())
 }
 
-/// State of a git checkout.
-#[derive(Debug, PartialEq)]
-pub struct Checkout {
-    /// The revision that is checked out.
-    pub revision: Option<String>,
-    /// Files that change when another one is. All exist: Cargo takes a missing one for changed.
-    pub moving: Vec<PathBuf>,
-}
-
-impl Checkout {
-    /// Reads the checkout at `root`. A repository around it, into which an archive was
-    /// unpacked, is another one's.
-    pub fn read(root: &Path) -> Option<Self> {
-        let git = git_dir(root)?;
-        let head_file = git.join("HEAD");
-        let head = first_line(&head_file)?;
-        let Some(name) = head.strip_prefix("ref: ") else {
-            return Some(Self {
-                revision: Some(head).filter(|head| is_revision(head)),
-                moving: vec![head_file],
-            });
-        };
-        // Worktrees share the branches (gitrepository-layout(5), commondir).
-        let common = first_line(&git.join("commondir")).map_or(git.clone(), |dir| git.join(dir));
-        let branch = common.join(name);
-        let (revision, moved) = match first_line(&branch) {
-            Some(revision) => (Some(revision), branch),
-            // The next commit makes a file of its own for the branch, and a line in the log.
-            None => (packed(&common, name), git.join("logs/HEAD")),
-        };
-        let revision = revision.filter(|revision| is_revision(revision));
-        let moving = [head_file, moved].into_iter().filter(|file| file.exists()).collect();
-        Some(Self { revision, moving })
-    }
+/// Returns the revision that is checked out at `root`. A repository around it, into which an
+/// archive was unpacked, is another one's.
+pub fn checked_out(root: &Path) -> Option<String> {
+    let git = git_dir(root)?;
+    let head = first_line(&git.join("HEAD"))?;
+    let revision = match head.strip_prefix("ref: ") {
+        Some(branch) => {
+            // Worktrees share the branches (gitrepository-layout(5), commondir).
+            let common =
+                first_line(&git.join("commondir")).map_or(git.clone(), |dir| git.join(dir));
+            first_line(&common.join(branch)).or_else(|| packed(&common, branch))?
+        }
+        None => head,
+    };
+    is_revision(&revision).then_some(revision)
 }
 
 /// Returns git's directory, which the `.git` of a worktree or a submodule names.

@@ -50,6 +50,9 @@ rename "$(rustc --print sysroot)/lib/rustlib/src/rust" \
 rename "$(pwd -P)" /metastore
 rename "$target" /target
 
+# A release names exactly its commit, also if the code has not changed since the last build.
+CARGO_TARGET_DIR="$target" cargo clean --locked --release --package metastore >&2
+
 cache=$(command -v ccache || true)
 env -u ROCKSDB_LIB_DIR -u ROCKSDB_INCLUDE_DIR \
     CC="${cache:+ccache }$tools-gcc" CXX="${cache:+ccache }$tools-g++" AR="$tools-ar" \

@@ -8,7 +8,7 @@ mod build;
 use std::{fs, path::Path, process::Command};
 
 use crate::process::{self, Cluster};
-use build::Checkout;
+use build::checked_out;
 
 const ONE: &str = "1111111111111111111111111111111111111111";
 const TWO: &str = "2222222222222222222222222222222222222222";
@@ -21,32 +21,20 @@ fn write(root: &Path, files: &[(&str, &str)]) {
     }
 }
 
-/// Reads a checkout. Returns its revision, and the files that change with the revision, relative to
-/// `root`.
-fn read(root: &Path, checkout: &str) -> Option<(Option<String>, Vec<String>)> {
-    let Checkout { revision, moving } = Checkout::read(&root.join(checkout))?;
-    let name = |file: &Path| file.strip_prefix(root).expect("below it").display().to_string();
-    Some((revision, moving.iter().map(|file| name(file)).collect()))
-}
-
-fn found(revision: &str, moving: [&str; 2]) -> Option<(Option<String>, Vec<String>)> {
-    Some((Some(revision.to_owned()), moving.map(str::to_owned).to_vec()))
-}
-
 #[test]
 fn revision_is_found_in_loose_refs_packed_refs_and_worktrees() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let root = dir.path();
+    let read = |checkout: &str| checked_out(&root.join(checkout));
     write(root, &[("archive/Cargo.toml", "")]);
-    assert_eq!(read(root, "archive"), None);
+    assert_eq!(read("archive"), None);
 
     let head = ("main/.git/HEAD", "ref: refs/heads/main\n");
     write(root, &[head, ("main/.git/refs/heads/main", &format!("{ONE}\n"))]);
-    let loose = ["main/.git/HEAD", "main/.git/refs/heads/main"];
-    assert_eq!(read(root, "main"), found(ONE, loose));
+    assert_eq!(read("main").as_deref(), Some(ONE));
     // A directory below a repository does not count as its checkout.
     write(root, &[("main/vendor/metastore/Cargo.toml", "")]);
-    assert_eq!(read(root, "main/vendor/metastore"), None);
+    assert_eq!(read("main/vendor/metastore"), None);
 
     // `git gc` moves the refs into `packed-refs`. A branch whose name only ends in the same path
     // must not match.
@@ -54,8 +42,8 @@ fn revision_is_found_in_loose_refs_packed_refs_and_worktrees() {
     let packed = format!(
         "# pack-refs with: peeled\n{ONE} refs/heads/a/refs/heads/main\n{TWO} refs/heads/main\n"
     );
-    write(root, &[("main/.git/packed-refs", &packed), ("main/.git/logs/HEAD", "")]);
-    assert_eq!(read(root, "main"), found(TWO, ["main/.git/HEAD", "main/.git/logs/HEAD"]));
+    write(root, &[("main/.git/packed-refs", &packed)]);
+    assert_eq!(read("main").as_deref(), Some(TWO));
 
     let own = root.join("main/.git/worktrees/other").display().to_string();
     write(
@@ -67,13 +55,10 @@ fn revision_is_found_in_loose_refs_packed_refs_and_worktrees() {
             ("main/.git/refs/heads/other", &format!("{ONE}\n")),
         ],
     );
-    let (revision, moving) = read(root, "other").expect("a worktree");
-    assert_eq!(revision.as_deref(), Some(ONE));
-    assert!(moving[1].ends_with("refs/heads/other"), "{moving:?}");
+    assert_eq!(read("other").as_deref(), Some(ONE));
 
     write(root, &[("main/.git/HEAD", &format!("{ONE}\n"))]);
-    let (revision, moving) = read(root, "main").expect("a detached head");
-    assert_eq!((revision.as_deref(), moving.len()), (Some(ONE), 1));
+    assert_eq!(read("main").as_deref(), Some(ONE), "a detached head");
 }
 
 #[tokio::test]
@@ -83,7 +68,7 @@ async fn program_reports_its_build_revision() {
     let git = Command::new("git").current_dir(root).args(["rev-parse", "HEAD"]).output();
     match git {
         Ok(git) if git.status.success() && root.join(".git").exists() => {
-            // A development build keeps its revision until the sources change.
+            // A build keeps its revision until the sources change.
             let mut kind = Command::new("git");
             let kind = kind.current_dir(root).args(["cat-file", "-t", revision]).output();
             assert_eq!(kind.expect("run git").stdout, b"commit\n", "{revision}");
