@@ -34,7 +34,7 @@ fn check(command: &Command, parents: &str) {
 #[test]
 fn help_of_each_command_is_short_and_has_variables_and_examples_that_parse() {
     let program = Cli::command();
-    // `etcd` prints etcd's own list of flags.
+    // `etcd` prints its own help, which `program etcd_command_line::flags` checks.
     let commands: Vec<_> =
         program.get_subcommands().filter(|command| command.get_name() != "etcd").collect();
     assert!(!commands.is_empty());

@@ -3,6 +3,7 @@
 mod file;
 mod flags;
 mod given;
+mod help;
 mod listeners;
 mod logs;
 mod members;
@@ -28,7 +29,6 @@ use crate::{
     version::{BUILD, REVISION},
 };
 
-use flags::Effect;
 use given::{Given, SYNTAX};
 use logs::Log;
 
@@ -74,8 +74,11 @@ impl EtcdArgs {
         if given.is_on("version") {
             return print(&version());
         }
-        if given.is_on("help") || given.is_on("h") {
-            return print(&help());
+        if given.is_on("help") {
+            return print(&help::long());
+        }
+        if given.is_on("h") {
+            return print(&help::short());
         }
         let log = Log::start(&given)
             .unwrap_or_else(|fatal| Log::fallback().fail(WRONG_FLAGS, &fatal.to_string()));
@@ -118,23 +121,6 @@ fn version() -> String {
         "etcd Version: {ETCD_VERSION}\nGit SHA: {REVISION}\nGo Version: none\n\
          Go OS/Arch: {system}/{processor}\nmetastore Version: {BUILD}\n"
     )
-}
-
-fn help() -> String {
-    let mut text =
-        "Usage: etcd [flags]\n\nmetastore with the flags of etcd. Each flag can also be \
-                    set by a variable: ETCD_DATA_DIR for --data-dir.\n\n"
-            .to_owned();
-    for flag in flags::all().filter(|flag| flag.name != "h") {
-        let effect = match flag.effect {
-            Effect::Used => "",
-            Effect::Own => "  (see metastore --help)",
-            Effect::Ignored => "  (no effect)",
-            Effect::Refused(_) => "  (not supported)",
-        };
-        text += &format!("  --{} '{}'{effect}\n", flag.name, flag.default);
-    }
-    text
 }
 
 fn print(text: &str) -> Result<(), Fatal> {

@@ -38,6 +38,19 @@ fn help_lists_the_table() {
     }
 }
 
+#[test]
+fn short_help_fits_on_two_screens_and_has_an_example() {
+    let text = String::from_utf8(Place::new().run(&["-h"]).stdout).expect("text");
+    assert!(text.lines().count() <= 48 && text.lines().all(|line| line.len() <= 80), "{text}");
+    assert!(
+        text.contains("\n  metastore etcd --name ") && text.contains("ETCD_DATA_DIR"),
+        "{text}"
+    );
+    let (_, list) = text.split_once("defaults):").expect("the list of flags");
+    let listed = list.split_whitespace().map(|flag| flag.trim_start_matches('-'));
+    assert_eq!(listed.collect::<BTreeSet<_>>(), rows("HM").map(|row| row.0).collect());
+}
+
 #[tokio::test]
 async fn all_defaults_start_without_a_warning_about_them() {
     let place = Place::new();
