@@ -7,6 +7,7 @@ mod calls;
 mod certificates;
 mod etcd;
 mod keys;
+mod latencies;
 mod peers;
 mod plain_text;
 mod process;
@@ -35,6 +36,7 @@ use prometheus_client::{
     registry::{Metric, Registry, Unit},
 };
 
+use latencies::Latencies;
 use process::{open_files, resident_bytes};
 use sheet::Sheet;
 
@@ -52,6 +54,9 @@ pub use plain_text::{PLAIN_TEXT, from_open_metrics};
 
 /// Content type of the text from [`MetricSet::encode`].
 pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+
+/// Number of buckets with an upper bound in each histogram.
+const LATENCY_BUCKETS: u16 = 21;
 
 /// Gauge of an index, a size or a count.
 pub type Count = Gauge<u64, AtomicU64>;
@@ -105,8 +110,8 @@ pub struct MetricSet {
     pub activity: Activity,
     /// Unix time of the start.
     started_at: u64,
-    http_seconds: Family<HttpLabels, Histogram>,
-    grpc_seconds: Family<GrpcLabels, Histogram>,
+    http_seconds: Family<HttpLabels, Latencies>,
+    grpc_seconds: Family<GrpcLabels, Latencies>,
     node: NodeGauges,
     databases: DatabaseGauges,
     process: ProcessGauges,
@@ -222,8 +227,8 @@ impl Metrics {
             certificates: CertificateExpiries::default(),
             activity: Activity::default(),
             started_at: unix_seconds(),
-            http_seconds: Family::new_with_constructor(|| Histogram::new(latency_buckets(100e-6))),
-            grpc_seconds: Family::new_with_constructor(|| Histogram::new(latency_buckets(100e-6))),
+            http_seconds: Family::default(),
+            grpc_seconds: Family::default(),
             node: NodeGauges::register(&mut registry),
             databases: DatabaseGauges::register(&mut registry),
             process: ProcessGauges::register(&mut registry),
@@ -322,17 +327,13 @@ impl MetricSet {
         status: u16,
         elapsed: Duration,
     ) {
-        self.http_seconds
-            .get_or_create(&HttpLabels { method, route, status })
-            .observe(elapsed.as_secs_f64());
+        self.http_seconds.get_or_create(&HttpLabels { method, route, status }).observe(elapsed);
     }
 
     /// Records an answered gRPC call. `method` and `code` become labels, so both must come from
     /// fixed sets.
     pub fn observe_grpc(&self, method: &'static str, code: &'static str, elapsed: Duration) {
-        self.grpc_seconds
-            .get_or_create(&GrpcLabels { method, code })
-            .observe(elapsed.as_secs_f64());
+        self.grpc_seconds.get_or_create(&GrpcLabels { method, code }).observe(elapsed);
     }
 
     /// Returns the metrics as OpenMetrics text, with no other samples than these.
@@ -366,9 +367,9 @@ impl Default for Metrics {
     }
 }
 
-/// Returns the upper bounds of 21 buckets. Each bound is twice the previous one.
+/// Returns the upper bounds of the buckets. Each bound is twice the previous one.
 fn latency_buckets(first_seconds: f64) -> impl Iterator<Item = f64> {
-    exponential_buckets(first_seconds, 2.0, 21)
+    exponential_buckets(first_seconds, 2.0, LATENCY_BUCKETS)
 }
 
 fn register<M: Metric + Clone + Default>(registry: &mut Registry, name: &str, help: &str) -> M {

@@ -9,11 +9,11 @@ use std::{
 };
 
 use parking_lot::RwLock;
-use prometheus_client::metrics::{counter::ConstCounter, histogram::Histogram};
+use prometheus_client::metrics::counter::ConstCounter;
 use tonic::Code;
 
 use super::{
-    latency_buckets,
+    latencies::Latencies,
     sheet::{Labels, Sheet},
     unix_seconds,
 };
@@ -57,7 +57,7 @@ impl MessageCount {
 }
 
 /// Counters of one method. A call holds them, so that counting needs no lookup.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct MethodCounters {
     /// `/package.Service/Method`.
     pub path: &'static str,
@@ -68,7 +68,7 @@ pub struct MethodCounters {
     kind: &'static str,
     started: AtomicU64,
     handled: [AtomicU64; CODES.len()],
-    seconds: Histogram,
+    seconds: Latencies,
     /// Unix time of the last call that ended well. Kept for snapshots only.
     completed_at: AtomicU64,
 }
@@ -84,7 +84,7 @@ impl MethodCounters {
         if let Some(handled) = self.handled.get(code as usize) {
             handled.fetch_add(1, Relaxed);
         }
-        self.seconds.observe(elapsed.as_secs_f64());
+        self.seconds.observe(elapsed);
         if code == Code::Ok && self.path == SNAPSHOT {
             self.completed_at.store(unix_seconds(), Relaxed);
         }
@@ -124,18 +124,7 @@ impl CallCounters {
         if let Some(known) = methods.iter().find(|method| method.path == path) {
             return Arc::clone(known);
         }
-        let (received, sent, started, handled, completed_at) = Default::default();
-        let seconds = Histogram::new(latency_buckets(100e-6));
-        let method = Arc::new(MethodCounters {
-            path,
-            received,
-            sent,
-            kind,
-            started,
-            handled,
-            seconds,
-            completed_at,
-        });
+        let method = Arc::new(MethodCounters { path, kind, ..MethodCounters::default() });
         methods.push(Arc::clone(&method));
         method
     }
