@@ -5,6 +5,8 @@
 //! about it, and messages byte by byte. Every later version must read all of them. A change of the
 //! current format that does not raise a version fails here.
 
+#[path = "formats/compressed.rs"]
+mod compressed;
 #[path = "formats/contents.rs"]
 mod contents;
 #[path = "formats/data.rs"]

@@ -51,7 +51,7 @@ pub struct Sample {
     pub reads: Box<Reads>,
 }
 
-fn sample(
+pub fn sample(
     name: impl Into<String>,
     bytes: impl Into<Vec<u8>>,
     reads: impl Fn(&[u8]) -> Result<(), String> + 'static,
@@ -59,7 +59,7 @@ fn sample(
     Sample { name: name.into(), bytes: bytes.into(), reads: Box::new(reads) }
 }
 
-fn same<T: PartialEq + Debug>(read: &T, meant: &T) -> Result<(), String> {
+pub fn same<T: PartialEq + Debug>(read: &T, meant: &T) -> Result<(), String> {
     if read == meant { Ok(()) } else { Err(format!("read as {read:?}, meant {meant:?}")) }
 }
 
@@ -91,6 +91,7 @@ pub async fn samples() -> Vec<Sample> {
     let ops = commands().into_iter().chain(users::commands()).chain(names::commands());
     let mut all: Vec<Sample> = ops.map(|(name, op)| payload(name, op, None)).collect();
     all.push(payload("put of a user", Op::PutRequest(put_request()), Some(users::caller())));
+    all.push(super::compressed::payload());
     all.extend(users::records().into_iter().chain([names::record()]));
     all.extend(records());
     all.extend(database_keys());

@@ -55,7 +55,7 @@ use crate::error::Fatal;
 
 /// Protocols that this program supports between members. The newest is also the newest version of
 /// commands that it writes into the log and reads from it.
-pub const PROTOCOL: Versions = Versions::new(1, 7);
+pub const PROTOCOL: Versions = Versions::new(1, 8);
 
 /// First protocol in which members accept commands in batches.
 pub const BATCHES: u32 = 3;
@@ -75,6 +75,9 @@ pub const AUTH: u32 = 7;
 
 /// First protocol in which members have names and several URLs, and clusters a downgrade target.
 pub const NAMES: u32 = 7;
+
+/// First protocol in which the data of a log entry may be compressed.
+pub const COMPRESSION: u32 = 8;
 
 /// Range of supported versions, from the oldest to the newest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -24,6 +24,8 @@ use metastore_core::{
 };
 use protobuf::ProtobufEnum as _;
 use raft::eraftpb::{Entry, Message, MessageType};
+use rand::{Rng as _, SeedableRng as _};
+use rand_chacha::ChaCha8Rng;
 
 /// Directory of the scripts, relative to this crate.
 const SCRIPTS: &str = "tests/scripts/replica";
@@ -117,7 +119,7 @@ enum Step {
         #[arg(key, many)]
         pairs: Vec<(String, String)>,
     },
-    /// Proposes a value of this many MiB.
+    /// Proposes an incompressible value of this many MiB.
     Fill {
         node: u64,
         key: String,
@@ -277,7 +279,9 @@ impl Runner {
                 return cluster.propose_for(*node, *asker, puts);
             }
             Step::Fill { node, key, mib } => {
-                return cluster.propose(*node, "w", [put(key, &vec![b'.'; mib << 20])]);
+                let mut value = vec![0; mib << 20];
+                ChaCha8Rng::seed_from_u64(1).fill_bytes(&mut value);
+                return cluster.propose(*node, "w", [put(key, &value)]);
             }
             Step::Add { node, member, learner } => {
                 let add = AddMember {

@@ -1,12 +1,15 @@
 //! Encoding of log entries: commands in a versioned payload.
 //!
-//! The data of a normal entry is a [`Payload`] of any number of commands. The context of a
-//! configuration-change entry is a [`Payload`] of exactly one command. Raft reads the entry's data;
-//! the state machine ignores the data and executes the command in the context.
+//! The data of a normal entry is a [`Payload`] of any number of commands, which may be
+//! compressed. The context of a configuration-change entry is a [`Payload`] of exactly one command.
+//! Raft reads that entry's data; the state machine ignores the data and executes the command in the
+//! context.
 //!
 //! A committed entry that cannot be decoded stops the node. If the node skipped the entry or a part
 //! of it, its state would diverge from members that can decode it. The leader prevents this case:
 //! [`version_of`] tells which members know a command.
+
+mod compression;
 
 use bytes::Buf;
 use prost::Message;
@@ -76,16 +79,19 @@ pub fn encode_payload(commands: Vec<Command>) -> Vec<u8> {
 /// [`APART`](crate::version::APART) on, the version also determines how changes are stored.
 pub fn encode_payload_from(version: u32, commands: Vec<Command>) -> Vec<u8> {
     let version = commands.iter().map(version_of).fold(version, u32::max);
-    Payload { version, commands }.encode_to_vec()
+    let count = commands.len();
+    compression::compress(Payload { version, commands }.encode_to_vec(), version, count)
 }
 
-/// Decodes the data of a normal entry. If the data is `Bytes`, the commands share its memory.
+/// Decodes the data of a normal entry. If the data is `Bytes` and not compressed, the commands
+/// share its memory.
 ///
 /// # Errors
 /// When the data is larger than [`MAX_PAYLOAD_BYTES`], is no payload, has a newer version, or holds
 /// an operation or a field that this program does not know.
-pub fn decode_payload(data: impl Buf) -> Result<Payload, Fatal> {
-    let size = data.remaining();
+pub fn decode_payload(mut data: impl Buf) -> Result<Payload, Fatal> {
+    let data = compression::decompress(data.copy_to_bytes(data.remaining()))?;
+    let size = data.len();
     if size > MAX_PAYLOAD_BYTES {
         return Err(Fatal::corrupt(format!("a payload of {size} bytes is too large")));
     }

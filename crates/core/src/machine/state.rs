@@ -29,6 +29,10 @@ use crate::{
     version::{APART, PROTOCOL},
 };
 
+/// Maximum bytes of commands that join the first entry of a batch. The bounds on unapplied entries
+/// count their compressed size, which may be 250 times smaller.
+const MAX_DECODED_BYTES: usize = 4 << 20;
+
 /// Applied position of a newly bootstrapped cluster. The log begins after this entry, which never
 /// existed. So a member that joins later must install a snapshot, which contains the members.
 const FOUNDING_POSITION: LogPosition = LogPosition { index: 1, term: 1 };
@@ -146,7 +150,11 @@ impl<E: Engine> StateMachine<E> {
     pub fn apply_for(&mut self, previous: bool, entries: &[Entry]) -> Result<AppliedBatch, Fatal> {
         let mut decoded = entries.iter().map(Decoded::new);
         let first = decoded.next();
-        let short = decoded.take_while(|entry| !entry.may_delete_many());
+        let mut bytes = 0;
+        let short = decoded.take_while(|entry| {
+            bytes += entry.bytes;
+            bytes <= MAX_DECODED_BYTES && !entry.may_delete_many()
+        });
         self.apply_decoded(previous, first.into_iter().chain(short).collect())
     }
 
@@ -160,7 +168,7 @@ impl<E: Engine> StateMachine<E> {
         let mut bytes = 0;
         let mut applied_entries = Vec::with_capacity(decoded.len());
         for decoded in decoded {
-            bytes += decoded.entry.get_data().len() + decoded.entry.get_context().len();
+            bytes += decoded.bytes;
             applied_entries.push(step.entry(decoded)?);
             let is_at_mark = step.mark.is_some() && !mutant!(PassOverMark);
             if step.weight >= MAX_BATCH_RESPONSE_BYTES || step.has_deleted_much() || is_at_mark {

@@ -31,6 +31,8 @@ use crate::{
 pub(super) struct Decoded<'a> {
     pub entry: &'a Entry,
     pub payload: Result<Payload, Fatal>,
+    /// Size of the commands, which is larger than that of a compressed entry.
+    pub bytes: usize,
 }
 
 impl<'a> Decoded<'a> {
@@ -41,7 +43,8 @@ impl<'a> Decoded<'a> {
             true => command::decode_payload(entry.data.clone()),
             false => Ok(Payload::default()),
         };
-        Self { entry, payload }
+        let bytes = payload.as_ref().map_or(0, prost::Message::encoded_len) + entry.context.len();
+        Self { entry, payload, bytes }
     }
 
     /// Returns whether the entry ends with a command that may delete any number of keys.
@@ -94,7 +97,7 @@ impl<'a, E: Engine> Step<'a, E> {
     }
 
     pub fn entry(&mut self, decoded: Decoded<'_>) -> Result<AppliedEntry, Fatal> {
-        let Decoded { entry, payload } = decoded;
+        let Decoded { entry, payload, .. } = decoded;
         self.advance(entry)?;
         self.entry_weight = 0;
         let mut applied =
