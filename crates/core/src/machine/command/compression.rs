@@ -55,7 +55,7 @@ pub(super) fn decompress(data: Bytes) -> Result<Bytes, Fatal> {
 #[cfg(test)]
 mod tests {
     use proptest::{collection::vec, prelude::*, test_runner::RngSeed};
-    use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+    use rand::{SeedableRng as _, rngs::StdRng};
 
     use super::*;
     use crate::{
