@@ -73,7 +73,8 @@ impl RaftTask {
     /// Runs until `stop` is cancelled.
     pub async fn run(mut self) -> Result<(), Fatal> {
         let mut stopped = pin!(self.stop.clone().cancelled_owned());
-        let mut next_tick = Instant::now() + self.tick;
+        let start = Instant::now();
+        let mut next_tick = start + self.tick;
         let mut alarm = pin!(sleep_until(next_tick));
         let mut announce_at: Option<Instant> = None;
         let mut poller = Poller::new(self.snapshots.handle.clone());
@@ -113,12 +114,17 @@ impl RaftTask {
             if announce_at.is_some_and(|at| now >= at) {
                 self.replica.handle(Event::Announce, &mut effects)?;
             }
+            self.replica.handle(Event::Time(now - start), &mut effects)?;
             self.replica.flush(&mut effects)?;
             let is_to_announce = self.replica.is_to_announce();
             announce_at = is_to_announce
                 .then(|| announce_at.filter(|at| *at > now).unwrap_or(now + ANNOUNCE_AFTER));
             let poll_at = poller.advance(&self.replica, now);
-            let next = announce_at.into_iter().chain(poll_at).fold(next_tick, Instant::min);
+            let held_until = self.replica.held_until().map(|end| start + end);
+            let next = [announce_at, poll_at, held_until]
+                .into_iter()
+                .flatten()
+                .fold(next_tick, Instant::min);
             let (own, others) = self.replica.durable_state();
             if own != told.0 || !Arc::ptr_eq(&others, &told.1) {
                 told = (own, others);

@@ -67,6 +67,8 @@ mutants! {
     VoteBeforeDurable,
     /// A follower confirms entries before they are durable.
     ConfirmBeforeDurable,
+    /// A follower answers a heartbeat before the term of that heartbeat is durable.
+    AnswerBeforeTermDurable,
     /// A starting member takes its commit index from the raft log alone, and ignores that applied
     /// entries are committed.
     ForgetAppliedCommit,

@@ -10,6 +10,8 @@
 mod cluster;
 #[path = "replica_scripts/show.rs"]
 mod show;
+#[path = "replica_scripts/timed.rs"]
+mod timed;
 
 use std::{error::Error, path::Path};
 

@@ -1,6 +1,6 @@
 //! Inputs of a replica.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use raft::eraftpb::Message;
 
@@ -15,6 +15,9 @@ use crate::{
 pub enum Event {
     /// One tick of the logical clock has passed.
     Tick,
+    /// The time since the start. Due before each flush, and when requests
+    /// [were held long enough](super::Replica::held_until).
+    Time(Duration),
     /// A peer's message, from a member whose identity the transport checked.
     Message(Box<Message>),
     /// Carry out a command, membership changes included. Answered exactly once.

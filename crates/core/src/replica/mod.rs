@@ -1,7 +1,7 @@
 //! The deterministic core of a member: raft, and every decision built on it.
 //!
 //! A [`Replica`] takes [`Event`]s and returns [`Effect`]s. It has no clock, no thread, no socket
-//! and no randomness of its own. Time enters as ticks and randomness as a seed. The only disk
+//! and no randomness of its own. Time enters as events and randomness as a seed. The only disk
 //! access is to the log, which it reads through [`RaftLog`]. The same code runs in production and
 //! under the simulator.
 //!
@@ -17,6 +17,7 @@ mod event;
 mod handover;
 mod in_flight;
 mod membership;
+mod pacing;
 mod peer_durability;
 mod peer_versions;
 mod proposals;
@@ -57,6 +58,7 @@ use announcements::Announcements;
 use handover::Handover;
 use in_flight::{AppliesInFlight, WritesInFlight};
 use membership::Membership;
+use pacing::Pacing;
 use peer_durability::PeerDurability;
 use proposals::{Proposals, Queued};
 use reads::{Read, Reads};
@@ -159,6 +161,7 @@ pub struct Replica<E: Engine> {
     told_commit: u64,
     proposals: Proposals,
     reads: Reads,
+    pacing: Pacing,
     /// Index to apply before this member's answer to a poll counts; see `early_reads`.
     fence: u64,
     membership: Membership,
@@ -215,6 +218,7 @@ impl<E: Engine> Replica<E> {
             told_commit: 0,
             proposals: Proposals::default(),
             reads: Reads::new(options.id, options.nonce),
+            pacing: Pacing::default(),
             fence: node.raft.raft_log.last_index(),
             membership: Membership::default(),
             handover: Handover::default(),
@@ -253,6 +257,7 @@ impl<E: Engine> Replica<E> {
         }
         match event {
             Event::Tick => self.tick(effects),
+            Event::Time(now) => self.pacing.set_time(now),
             Event::Message(message) => self.step(*message),
             Event::Propose(command) => self.propose(command, None, effects),
             Event::ProposeFor(asker, command) => self.propose(command, Some(asker), effects),
@@ -397,11 +402,7 @@ impl<E: Engine> Replica<E> {
             }
             return;
         }
-        // Commands that would wait for the disk anyway wait here instead. They share one entry, its
-        // messages and its fsync with all commands that arrive until then.
-        if !self.persisting.is_idle()
-            || self.proposals.is_worth_waiting(self.applied.index, self.node.raft.term)
-        {
+        if self.holds_proposals() {
             return;
         }
         loop {
@@ -416,6 +417,7 @@ impl<E: Engine> Replica<E> {
                 self.payload_version(),
                 mutant!(ProposeTwice, commands, [&commands[..]; 2].concat()),
             );
+            self.pacing.proposed(ids.len(), data.len(), self.proposals.entries_in_flight() + 1);
             if self.node.propose(Vec::new(), data).is_ok() {
                 let index = self.node.raft.raft_log.last_index();
                 self.proposals.proposed(index, self.node.raft.term, ids);

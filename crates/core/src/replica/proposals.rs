@@ -89,10 +89,19 @@ impl Proposals {
         batch
     }
 
-    /// Returns whether to wait for more commands before the next entry is proposed. That is so
-    /// while fewer commands are queued than are in flight in entries of this term after `applied`.
-    /// The messages, fsyncs and thread wake-ups of another entry cost more than waiting does. The
-    /// wait ends when the entries in flight are applied.
+    /// Returns whether commands wait to be proposed.
+    pub fn has_queued(&self) -> bool {
+        !self.queued.is_empty()
+    }
+
+    /// Returns the number of entries that were proposed here and are not applied yet.
+    pub fn entries_in_flight(&self) -> usize {
+        self.proposed.len()
+    }
+
+    /// Returns whether fewer commands are queued than are in flight in entries of this term after
+    /// `applied`. The messages, fsyncs and thread wake-ups of another entry then cost more than a
+    /// short wait does. `pacing` limits that wait.
     pub fn is_worth_waiting(&self, applied: u64, term: u64) -> bool {
         let entries = self.proposed.range((applied + 1, 0)..);
         let entries = entries.filter(|&(&(_, theirs), _)| theirs == term);

@@ -11,9 +11,13 @@ use std::collections::{BTreeMap, HashSet, VecDeque};
 use super::{Answer, Effect, Replica};
 use crate::{error::Rejected, proto::RequestId, storage::Engine};
 
-/// Maximum number of rounds in flight. There may be several, so that a read does not have to wait
-/// for the previous round. Their number is limited, because each round costs heartbeats.
-const MAX_ROUNDS: usize = 8;
+/// Number of rounds in flight from which on each further one waits for a pause (see `pacing`),
+/// because each round costs heartbeats.
+const UNPACED_ROUNDS: usize = 8;
+
+/// Maximum number of rounds in flight. With their pauses they fill a quarter of a second, so that a
+/// read does not wait for an earlier round, even if the leader is far away.
+const MAX_ROUNDS: usize = 128;
 
 /// Maximum number of waiting reads.
 const MAX_WAITING: usize = 1 << 17;
@@ -72,6 +76,11 @@ impl Reads {
         )
         .push(read);
         true
+    }
+
+    /// Returns whether reads wait for a round.
+    pub fn has_queued(&self) -> bool {
+        !self.queued.is_empty()
     }
 
     /// Begins a round for all queued reads. Returns the context for raft's ReadIndex request, which
@@ -178,7 +187,12 @@ impl<E: Engine> Replica<E> {
         // Without a leader, or before the leader has committed an entry of its term, raft drops a
         // round silently. The reads keep waiting.
         let answers = raft.leader_id != 0 && (!self.leads() || raft.commit_to_current_term());
-        if answers && let Some(context) = self.reads.begin_round(self.now) {
+        let is_due = self.reads.rounds.len() < UNPACED_ROUNDS || self.pacing.is_round_due();
+        if answers
+            && is_due
+            && let Some(context) = self.reads.begin_round(self.now)
+        {
+            self.pacing.began_round();
             mutant!(
                 ReadWithoutRound,
                 self.node.read_index(context),

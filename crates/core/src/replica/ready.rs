@@ -1,9 +1,15 @@
 //! Turns raft's `Ready` into effects, in the only safe order.
 //!
 //! A leader's messages may leave before its own fsync. The messages of every other member state
-//! what is durable there, so they wait for the fsync. New entries go to the in-memory log before
-//! raft continues, and to the log thread at the same time. They go to the state machine only once
-//! raft knows that they are committed and durable on this member.
+//! what is durable there, so they wait for the fsync, except for the two that a read needs (see
+//! `may_overtake_writes`). New entries go to the in-memory log before raft continues, and to the log
+//! thread at the same time.
+//!
+//! Entries go to the state machine only once raft knows that they are committed and durable on this
+//! member. So a read does wait for the fsync of an entry that the others have already committed.
+//! Applying it earlier is not safe: raft panics if the applied index passes the durable one
+//! (`applied_to` in its raft_log.rs), a crash could leave a state that is ahead of its log, and the
+//! fence of `early_reads` would no longer cover all that clients have seen.
 
 use protobuf::Message as _;
 use raft::{
@@ -43,10 +49,12 @@ impl<E: Engine> Replica<E> {
                 || self.persisting.durable_commit() < change;
             let mut messages = ready.take_messages();
             messages.extend(ready.take_persisted_messages());
-            if !must_wait || (mutant!(VoteBeforeDurable) && self.node.raft.leader_id == 0) {
-                for message in std::mem::take(&mut messages) {
-                    self.send(message, effects);
-                }
+            let may_all_leave =
+                !must_wait || (mutant!(VoteBeforeDurable) && self.node.raft.leader_id == 0);
+            let (early, messages): (Vec<_>, Vec<_>) =
+                messages.into_iter().partition(|it| may_all_leave || self.may_overtake_writes(it));
+            for message in early {
+                self.send(message, effects);
             }
             // 3. Update the log in memory, which raft reads as soon as it advances.
             let number = ready.number();
@@ -77,6 +85,32 @@ impl<E: Engine> Replica<E> {
         self.tell_role(effects)?;
         self.release_reads(effects);
         Ok(())
+    }
+
+    /// Returns whether a follower's message may leave before the writes in flight are durable.
+    ///
+    /// That is safe if no crash can make the message untrue. Raft tolerates any order of messages.
+    ///
+    /// - A ReadIndex request has no term, and says nothing about its sender.
+    /// - A heartbeat response says that its sender had entered no later term when the heartbeat
+    ///   arrived. That is all that ReadIndex needs, and no write changes it. The leader records the
+    ///   response's term as durable (`record_durable_state`), so it must be. The response confirms no
+    ///   entry and no vote. Its applied index is within the durable log, and its commit index is no
+    ///   promise: a new commit index alone is never written.
+    ///
+    /// A member whose disk has stalled or is far behind holds these messages too. For each heartbeat
+    /// response raft sends another append beyond its limit (`handle_heartbeat_response` in raft.rs),
+    /// and the leader takes the member for one that can commit entries or take over.
+    fn may_overtake_writes(&self, message: &Message) -> bool {
+        let serves_reads = matches!(
+            message.get_msg_type(),
+            MessageType::MsgHeartbeatResponse | MessageType::MsgReadIndex
+        );
+        let is_term_durable =
+            message.term <= self.persisting.durable().term || mutant!(AnswerBeforeTermDurable);
+        let has_stalled =
+            self.persisting.oldest_age(self.now) > self.options.election_ticks as u64 / 2;
+        serves_reads && is_term_durable && !has_stalled && !self.persisting.is_full()
     }
 
     fn install(&mut self, ready: &raft::Ready) -> LogPosition {

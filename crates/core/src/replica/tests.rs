@@ -423,3 +423,25 @@ fn authentication_is_not_enabled_until_every_member_knows_users() {
         assert_eq!(rig.machine.position() != before, is_proposed, "protocol {newest}");
     }
 }
+
+#[test]
+fn a_heartbeat_is_answered_during_a_write_unless_the_term_is_new_or_the_disk_has_stalled() {
+    let mut rig = Rig::found(3);
+    let answers_heartbeat = |rig: &mut Rig| {
+        rig.take_sent();
+        rig.step(message(MessageType::MsgHeartbeat, 2));
+        rig.take_sent().iter().map(Message::get_msg_type).eq([MessageType::MsgHeartbeatResponse])
+    };
+    assert!(!answers_heartbeat(&mut rig), "the leader would record the term as durable");
+    rig.settle();
+
+    let mut append = message(MessageType::MsgAppend, 2);
+    (append.index, append.log_term) = (1, 1);
+    append.mut_entries().push(Entry { index: 2, term: 2, ..Entry::default() });
+    rig.step(append);
+    for _ in 0..=rig.replica.options.election_ticks / 2 {
+        assert!(answers_heartbeat(&mut rig));
+        rig.handle(Event::Tick);
+    }
+    assert!(!answers_heartbeat(&mut rig), "each answer would bring another append");
+}

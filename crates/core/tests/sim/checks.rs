@@ -281,6 +281,7 @@ impl Shadow {
                 (term == message.term && self.durable.last_index() >= message.index)
                     || term > message.term
             }
+            MessageType::MsgHeartbeatResponse => term >= message.term,
             _ => true,
         };
         assert!(rests, "sends {message:?} but only this is durable: {:?}", self.durable);

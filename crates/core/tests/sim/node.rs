@@ -3,6 +3,7 @@
 use std::{
     collections::{BTreeMap, VecDeque},
     sync::Arc,
+    time::Duration,
 };
 
 use metastore_core::{
@@ -387,6 +388,9 @@ impl Node {
             }
             process.replica.handle(event, &mut effects).unwrap_or_else(|e| panic!("{e}"));
         }
+        // Held requests go on with the next event, so their timer is late by up to a tick.
+        let time = Event::Time(Duration::from_micros(sim.now));
+        process.replica.handle(time, &mut effects).unwrap_or_else(|e| panic!("{e}"));
         process.replica.flush(&mut effects).unwrap_or_else(|e| panic!("{e}"));
         let status = process.replica.status();
         assert!(status.applied_index <= status.commit_index, "applied more than is committed");

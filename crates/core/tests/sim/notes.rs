@@ -51,6 +51,7 @@ pub fn event(sim: &mut Sim, node: u64, event: &Event) {
         | Event::Restored(_)
         | Event::SnapshotMade(_)
         | Event::StepDown
+        | Event::Time(_)
         | Event::Suspend(_)
         | Event::PollPassed(_) => {
             sim.note("event", node, &[], || format!("{event:?}").chars().take(60).collect());
