@@ -1,14 +1,19 @@
 //! Options of `metastore bench`.
 
 use std::{
+    fmt::Display,
     io::{self, Write},
     time::Duration,
 };
 
 use clap::Args;
-use metastore_bench::{Access, Api, Consistency, Options, Workload};
+use metastore_bench::{
+    Access, Api, Consistency, Content, Options, Workload,
+    kubernetes::{self, Shape},
+};
 use metastore_client::Format;
 use metastore_ctl::{ClusterOption, FormatOption};
+use serde::Serialize;
 
 use super::ClientArgs;
 use crate::{
@@ -21,6 +26,9 @@ const DURATION: Duration = Duration::from_secs(10);
 
 /// Default of `--warm-up`, the time before the measurement.
 const WARM_UP: Duration = Duration::from_secs(1);
+
+/// Default of `--watchers` in the workload `watch`.
+const WATCHERS: u64 = 1_000;
 
 /// Minimum duration for meaningful results.
 const MIN_DURATION: Duration = Duration::from_millis(100);
@@ -79,9 +87,13 @@ pub struct BenchArgs {
     #[arg(long, value_name = "SIZE", default_value = "18", value_parser = parse_length)]
     pub key_size: usize,
 
-    /// Size of each value; values are incompressible.
+    /// Size of each value.
     #[arg(long, value_name = "SIZE", default_value = "256", value_parser = parse_length)]
     pub value_size: usize,
+
+    /// Write values that compress to about a third, instead of random bytes.
+    #[arg(long)]
+    pub compressible: bool,
 
     /// Number of different keys. Workloads that read keys first write all of them, unless they
     /// exist.
@@ -102,10 +114,10 @@ pub struct BenchArgs {
     #[arg(long, value_name = "PERCENT", default_value = "90", value_parser = parse_percent)]
     pub read_percent: u32,
 
-    /// Number of watches, each on the common prefix of all keys.
-    #[arg(long, value_name = "N", default_value = "1000")]
-    #[arg(value_parser = parse_count::<u64>)]
-    pub watchers: u64,
+    /// Number of watches, each on the common prefix of all keys [default: 1000]; in the
+    /// workload kubernetes, for each kind of object [default: 6].
+    #[arg(long, value_name = "N", value_parser = parse_count::<u64>)]
+    pub watchers: Option<u64>,
 
     /// Format of the result.
     #[command(flatten)]
@@ -118,6 +130,96 @@ pub struct BenchArgs {
     /// TLS settings and user of the clients.
     #[command(flatten)]
     pub client: ClientArgs,
+
+    /// Options of the workload `kubernetes`.
+    #[command(flatten)]
+    pub kubernetes: KubernetesArgs,
+}
+
+/// Options of the workload `kubernetes`.
+#[derive(Debug, Clone, Args)]
+#[command(next_help_heading = "Workload kubernetes")]
+pub struct KubernetesArgs {
+    /// Number of node leases.
+    #[arg(long, value_name = "N", default_value = "100000", value_parser = parse_count::<u64>)]
+    pub nodes: u64,
+
+    /// Number of pods.
+    #[arg(long, value_name = "N", default_value = "10000", value_parser = parse_count::<u64>)]
+    pub pods: u64,
+
+    /// Size of a node lease.
+    #[arg(long, value_name = "SIZE", default_value = "500", value_parser = parse_length)]
+    pub lease_size: usize,
+
+    /// Size of a pod.
+    #[arg(long, value_name = "SIZE", default_value = "15KB", value_parser = parse_length)]
+    pub pod_size: usize,
+
+    /// Size of an event.
+    #[arg(long, value_name = "SIZE", default_value = "700", value_parser = parse_length)]
+    pub event_size: usize,
+
+    /// Percentage of writes that change a pod.
+    #[arg(long, value_name = "PERCENT", default_value = "10", value_parser = parse_percent)]
+    pub pod_percent: u32,
+
+    /// Percentage of writes that create an event; all others renew a node lease.
+    #[arg(long, value_name = "PERCENT", default_value = "10", value_parser = parse_percent)]
+    pub event_percent: u32,
+
+    /// Time after which an event expires.
+    #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = parse_duration)]
+    pub event_ttl: Duration,
+
+    /// Number of keys in a page of a list.
+    #[arg(long, value_name = "N", default_value = "500", value_parser = parse_count::<u64>)]
+    pub page_keys: u64,
+
+    /// Pause between lists of all node leases and of --list-keys pods.
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_duration)]
+    pub list_interval: Duration,
+
+    /// Interval between compactions, which discard the history of all keys of the store.
+    #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = parse_duration)]
+    pub compact_interval: Duration,
+
+    /// Interval between reports.
+    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_duration)]
+    pub report_interval: Duration,
+}
+
+impl KubernetesArgs {
+    fn shape(&self) -> Shape {
+        Shape {
+            nodes: self.nodes,
+            pods: self.pods,
+            lease_size: self.lease_size,
+            pod_size: self.pod_size,
+            event_size: self.event_size,
+            pod_percent: self.pod_percent,
+            event_percent: self.event_percent,
+            event_ttl: self.event_ttl,
+            page_keys: self.page_keys,
+            list_interval: self.list_interval,
+            compact_interval: self.compact_interval,
+            report_interval: self.report_interval,
+        }
+    }
+}
+
+/// Prints a report as text or as one line of JSON.
+fn print(report: &(impl Display + Serialize), is_json: bool) -> Result<(), Fatal> {
+    let text = if is_json {
+        serde_json::to_string(report).map_err(|cause| {
+            Fatal::new(format!("cannot write the report: {cause}"), "leave out --json")
+        })?
+    } else {
+        report.to_string()
+    };
+    // A closed standard output is not an error.
+    let _unheard = writeln!(io::stdout(), "{text}");
+    Ok(())
 }
 
 /// Parses a percentage, with or without a percent sign.
@@ -139,17 +241,11 @@ impl BenchArgs {
         }
         let is_json = self.json || self.format.output == Format::Json;
         let access = self.client.clone().into_access(&self.cluster.urls())?;
-        let report = metastore_bench::run(self.into_options(access)).map_err(of_client)?;
-        let text = if is_json {
-            serde_json::to_string(&report).map_err(|cause| {
-                Fatal::new(format!("cannot write the report: {cause}"), "leave out --json")
-            })?
-        } else {
-            report.to_string()
-        };
-        // A closed standard output is not an error.
-        let _unheard = writeln!(io::stdout(), "{text}");
-        Ok(())
+        let report = metastore_bench::run_with_periods(self.into_options(access), |period| {
+            // The report at the end has the same fields, and fails in the same way.
+            let _repeated = print(&period.summary(), is_json);
+        });
+        print(&report.map_err(of_client)?, is_json)
     }
 
     /// Returns a warning if the given times have no effect, or were probably meant in seconds.
@@ -160,11 +256,16 @@ impl BenchArgs {
                         key";
             return is_given.then(|| text.to_owned());
         }
+        if self.workload == Workload::Kubernetes && self.warm_up.is_some() {
+            return Some("--warm-up has no effect on kubernetes, which reports each period".into());
+        }
         let short = self.duration.filter(|duration| *duration < MIN_DURATION)?;
         Some(too_short("--duration", short))
     }
 
     fn into_options(self, access: Access) -> Options {
+        let is_kubernetes = self.workload == Workload::Kubernetes;
+        let watchers = if is_kubernetes { kubernetes::WATCHERS } else { WATCHERS };
         Options {
             workload: self.workload,
             endpoints: self.cluster.urls(),
@@ -179,11 +280,14 @@ impl BenchArgs {
             rate: self.rate,
             key_size: self.key_size,
             value_size: self.value_size,
+            content: if self.compressible { Content::Compressible } else { Content::Random },
             key_space: self.key_space,
+            is_filled: false,
             consistency: self.consistency,
             list_keys: self.list_keys,
             read_percent: self.read_percent,
-            watchers: self.watchers,
+            watchers: self.watchers.unwrap_or(watchers),
+            kubernetes: self.kubernetes.shape(),
         }
     }
 }

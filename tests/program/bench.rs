@@ -83,6 +83,26 @@ async fn watch_workload_receives_every_write() {
 }
 
 #[tokio::test]
+async fn kubernetes_workload_verifies_every_event_and_reports_its_periods() {
+    let cluster = Cluster::start(1).await;
+    let url = cluster.http(1).url().to_owned();
+    let options = "bench kubernetes --json --nodes 40 --pods 5 --page-keys 7 --clients 4 \
+                   --total 200 --event-percent 30 --compact-interval 50ms --report-interval 1ms \
+                   --endpoints";
+    let arguments = move || report(&options.split(' ').chain([&*url]).collect::<Vec<_>>());
+    let text = tokio::task::spawn_blocking(arguments).await.expect("it ends");
+    let lines = text.lines().map(|line| serde_json::from_str(line).expect("JSON"));
+    let mut periods: Vec<Value> = lines.collect();
+    let ran = periods.pop().expect("a report");
+    let all = &ran["kubernetes"];
+    assert_eq!(number(&ran, "operations"), 200, "{ran:#}");
+    assert_eq!(number(all, "watch_events"), 6 * (200 - number(all, "conflicts")), "{ran:#}");
+    assert_eq!(periods.iter().map(|it| number(&it["writes"], "operations")).sum::<u64>(), 200);
+    let wrong = refusal(&["bench", "kubernetes", "--pod-percent", "95"]);
+    assert!(wrong.contains("add up to more than 100"), "{wrong}");
+}
+
+#[tokio::test]
 async fn lease_keepalive_workload_respects_its_rate() {
     let cluster = Cluster::start(1).await;
     let keep = ["lease-keepalive", "--clients", "3", "--rate", "200", "--duration", "500ms"];

@@ -75,20 +75,51 @@ pub fn end_of(prefix: &[u8]) -> Bytes {
     end.freeze()
 }
 
-/// Returns a random value, which does not compress.
-pub fn value(random: &mut SmallRng, bytes: usize) -> Bytes {
-    let mut value = BytesMut::zeroed(bytes);
-    random.fill_bytes(&mut value);
-    value.freeze()
+/// Text that compressible values repeat, as objects repeat the names of their fields.
+const REPEATED: &[u8; 68] =
+    b"\"metadata\":{\"namespace\":\"default\",\"labels\":{\"app.kubernetes.io/name\"";
+
+/// Number of random bytes before each repetition. A compressor needs about four more bytes to refer
+/// to the text, so 96 bytes become 32.
+const RANDOM_BYTES: usize = 28;
+
+/// Content of values.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Content {
+    /// Random bytes, which do not compress.
+    Random,
+    /// Bytes that compress to about a third, as the objects of Kubernetes do.
+    Compressible,
 }
 
-/// Returns a random value that begins with a number. It has at least eight bytes.
-pub fn numbered_value(number: u64, random: &mut SmallRng, bytes: usize) -> Bytes {
-    let mut value = BytesMut::with_capacity(bytes.max(8));
-    value.put_u64(number);
-    value.resize(bytes.max(8), 0);
-    random.fill_bytes(&mut value[8..]);
-    value.freeze()
+impl Content {
+    /// Overwrites a value with new content.
+    pub(crate) fn fill(self, random: &mut SmallRng, value: &mut [u8]) {
+        if self == Self::Random {
+            return random.fill_bytes(value);
+        }
+        for block in value.chunks_mut(RANDOM_BYTES + REPEATED.len()) {
+            let (noise, text) = block.split_at_mut(RANDOM_BYTES.min(block.len()));
+            random.fill_bytes(noise);
+            text.copy_from_slice(&REPEATED[..text.len()]);
+        }
+    }
+
+    /// Returns a new value.
+    pub(crate) fn value(self, random: &mut SmallRng, bytes: usize) -> Bytes {
+        let mut value = BytesMut::zeroed(bytes);
+        self.fill(random, &mut value);
+        value.freeze()
+    }
+
+    /// Returns a new value that begins with a number. It has at least eight bytes.
+    pub(crate) fn numbered_value(self, number: u64, random: &mut SmallRng, bytes: usize) -> Bytes {
+        let mut value = BytesMut::with_capacity(bytes.max(8));
+        value.put_u64(number);
+        value.resize(bytes.max(8), 0);
+        self.fill(random, &mut value[8..]);
+        value.freeze()
+    }
 }
 
 /// Returns the number at the beginning of a value.
@@ -123,11 +154,24 @@ mod tests {
     #[test]
     fn values_differ_and_may_begin_with_a_number() {
         let mut random = SmallRng::seed_from_u64(1);
-        let (one, other) = (value(&mut random, 256), value(&mut random, 256));
-        assert_eq!((one.len(), other.len()), (256, 256));
-        assert_ne!(one, other);
-        assert_eq!(number_of(&numbered_value(7, &mut random, 256)), Some(7));
-        assert_eq!(numbered_value(7, &mut random, 0).len(), 8);
+        for content in [Content::Random, Content::Compressible] {
+            let one = content.value(&mut random, 256);
+            assert_eq!(one.len(), 256);
+            assert_ne!(one, content.value(&mut random, 256));
+            assert_eq!(number_of(&content.numbered_value(7, &mut random, 256)), Some(7));
+            assert_eq!(content.numbered_value(7, &mut random, 0).len(), 8);
+        }
         assert_eq!(number_of(b"short"), None);
+    }
+
+    #[test]
+    fn compressible_values_shrink_to_about_a_third() {
+        let compressed = |content: Content| {
+            let value = content.value(&mut SmallRng::seed_from_u64(1), 15_000);
+            let encoder = flate2::read::DeflateEncoder::new(&value[..], Default::default());
+            std::io::copy(&mut { encoder }, &mut std::io::sink()).expect("compress in memory")
+        };
+        assert!((4_500..5_500).contains(&compressed(Content::Compressible)));
+        assert!(compressed(Content::Random) >= 15_000);
     }
 }

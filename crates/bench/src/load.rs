@@ -18,22 +18,18 @@ use rand::{RngExt, rngs::SmallRng};
 use crate::{
     Failure,
     failure::Trouble,
-    grpc::{self, Path, Stream},
+    grpc::{self, Stream},
     http2::Connection,
-    keys::value,
     plan::{Plan, Workload},
     progress::Progress,
     rate::{Pace, Turn},
-    session::{Consistency, Session, Swapped},
+    session::{Consistency, Session, Swapped, path},
     stats::Tally,
     workers,
 };
 
 /// TTL of leases, in seconds: longer than most runs.
 const LEASE_TTL_S: i64 = 600;
-
-const LEASE_GRANT: Path = "/etcdserverpb.Lease/LeaseGrant";
-const LEASE_KEEP_ALIVE: Path = "/etcdserverpb.Lease/LeaseKeepAlive";
 
 /// Result of a load.
 #[derive(Debug)]
@@ -162,13 +158,14 @@ impl Client {
                 // The key need not exist.
                 self.session.get(keys.key(any), options.consistency).await.map(drop)
             }
-            // Watches have a load of their own, in `watch`.
-            Workload::Watch => Ok(()),
+            // These have modules of their own.
+            Workload::Watch | Workload::Kubernetes => Ok(()),
         }
     }
 
     fn value(&mut self) -> Bytes {
-        value(&mut self.random, self.shared.plan.options.value_size)
+        let options = &self.shared.plan.options;
+        options.content.value(&mut self.random, options.value_size)
     }
 
     async fn put(&mut self, number: u64) -> Result<(), Trouble> {
@@ -204,9 +201,9 @@ impl Client {
             return Err(Trouble::broken("leases are granted over gRPC only"));
         };
         let grant = LeaseGrantRequest { ttl: LEASE_TTL_S, id: 0 };
-        let granted = client.unary(LEASE_GRANT, &grant).await?;
+        let granted = client.unary(path::LEASE_GRANT, &grant).await?;
         let granted = LeaseGrantResponse::decode(granted).map_err(Trouble::broken)?;
-        Ok((granted.id, client.stream(LEASE_KEEP_ALIVE).await?))
+        Ok((granted.id, client.stream(path::LEASE_KEEP_ALIVE).await?))
     }
 
     async fn keep_alive(&mut self) -> Result<(), Trouble> {
@@ -230,7 +227,8 @@ impl Client {
     }
 }
 
-fn impossible(what: &str, trouble: &Trouble) -> Failure {
+/// Returns the failure of a run that cannot do without an action.
+pub fn impossible(what: &str, trouble: &Trouble) -> Failure {
     Failure::new(
         format!("cannot {what}: {trouble}"),
         "check --endpoints, and that the cluster has a leader",

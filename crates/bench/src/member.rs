@@ -1,4 +1,4 @@
-//! Requests about a member's status and leadership.
+//! Single requests: about status, leadership and membership, and those that are timed alone.
 
 use std::time::Duration;
 
@@ -9,7 +9,9 @@ use metastore_proto::{
     authpb::{Permission, permission::Type},
     etcdserverpb::{
         AuthEnableRequest, AuthRoleAddRequest, AuthRoleGrantPermissionRequest, AuthUserAddRequest,
-        AuthUserGrantRoleRequest, MoveLeaderRequest, RangeRequest, StatusRequest, StatusResponse,
+        AuthUserGrantRoleRequest, CompactionRequest, MemberAddRequest, MemberListRequest,
+        MemberListResponse, MemberRemoveRequest, MoveLeaderRequest, RangeRequest, RangeResponse,
+        StatusRequest, StatusResponse,
     },
 };
 use tokio::runtime;
@@ -19,19 +21,28 @@ use crate::workers;
 /// Maximum time for a member to answer, including a leadership transfer.
 const PATIENCE: Duration = Duration::from_secs(10);
 
+/// Maximum time for a request that may work through all data.
+const LONG_PATIENCE: Duration = Duration::from_secs(120);
+
 /// Name of the user that etcd's API requires before authentication can be enabled, and of its role.
 const ROOT: &str = "root";
 
 /// Range of keys that a run needs: those below `bench/`, and `bench` itself.
 const KEYS: (&[u8], &[u8]) = (b"bench", b"bench0");
 
-/// IDs of a member and of its leader; the leader's is 0 if the member knows none.
+/// Status of a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Standing {
     /// The member's ID.
     pub member: u64,
-    /// The leader's ID.
+    /// The leader's ID; 0 if the member knows none.
     pub leader: u64,
+    /// Raft term, which every election raises.
+    pub term: u64,
+    /// Revision that the member has applied.
+    pub revision: u64,
+    /// Whether the member has no vote.
+    pub is_learner: bool,
 }
 
 /// Checks that the members fit the settings of the clients, and that they accept the user. Ignores
@@ -65,13 +76,89 @@ pub fn answers(endpoint: &str, access: &Access) -> bool {
     .is_ok()
 }
 
-/// Returns a member's ID and its leader's ID; `None` when the member does not answer.
+/// Returns a member's status; `None` when the member does not answer.
 pub fn standing(endpoint: &str, access: &Access) -> Option<Standing> {
     let status = ask(endpoint, access, async |client| {
         client.call(Mode::Local, "Maintenance/Status", StatusRequest::default()).await
     });
     let status: StatusResponse = status.ok()?;
-    Some(Standing { member: status.header?.member_id, leader: status.leader })
+    let header = status.header?;
+    Some(Standing {
+        member: header.member_id,
+        leader: status.leader,
+        term: status.raft_term,
+        revision: header.revision.unsigned_abs(),
+        is_learner: status.is_learner,
+    })
+}
+
+/// Reads the first `keys` keys of the loads, or only counts if that is 0. Returns the number of all
+/// keys, which the answer has in both cases.
+///
+/// # Errors
+/// When the member does not answer.
+pub fn first_page(endpoint: &str, access: &Access, keys: i64) -> Result<u64, Error> {
+    let request = RangeRequest {
+        key: "bench/".into(),
+        range_end: KEYS.1.into(),
+        limit: keys,
+        count_only: keys == 0,
+        ..Default::default()
+    };
+    let page: RangeResponse = ask(endpoint, access, async |client| {
+        client.timeout = LONG_PATIENCE;
+        client.repeats = false;
+        client.call(Mode::Local, "KV/Range", request).await
+    })?;
+    Ok(page.count.unsigned_abs())
+}
+
+/// Discards the history before a revision.
+///
+/// # Errors
+/// When the cluster refuses that.
+pub fn compact(endpoint: &str, access: &Access, revision: u64) -> Result<(), Error> {
+    let request = CompactionRequest { revision: revision.cast_signed(), physical: false };
+    ask(endpoint, access, async |client| {
+        client.timeout = LONG_PATIENCE;
+        write(client, "KV/Compact", request).await
+    })
+}
+
+/// Removes the member `old`, and adds one with this peer URL. Returns the new member's ID. After a
+/// failure, another call does the steps that are still missing.
+///
+/// # Errors
+/// When the cluster refuses a step.
+pub fn replace_member(
+    endpoint: &str,
+    access: &Access,
+    old: u64,
+    peer_url: &str,
+) -> Result<u64, Error> {
+    ask(endpoint, access, async |client| {
+        // Each pass does one step: remove, add, and read the ID.
+        for _ in 0..3 {
+            let request = MemberListRequest { linearizable: true };
+            let list: MemberListResponse =
+                client.call(Mode::Read, "Cluster/MemberList", request).await?;
+            let holder = list.members.iter().find(|member| member.peer_ur_ls == [peer_url]);
+            match holder.map(|member| member.id) {
+                Some(id) if id != old => return Ok(id),
+                Some(id) => {
+                    write(client, "Cluster/MemberRemove", MemberRemoveRequest { id }).await?
+                }
+                None => {
+                    let add = MemberAddRequest {
+                        peer_ur_ls: vec![peer_url.to_owned()],
+                        is_learner: false,
+                    };
+                    write(client, "Cluster/MemberAdd", add).await?;
+                }
+            }
+        }
+        Err(client.late())
+    })
 }
 
 /// Transfers leadership to the member with this ID. Returns whether that succeeded.

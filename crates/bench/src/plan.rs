@@ -9,7 +9,8 @@ use crate::{
     endpoint::{Access, Endpoint},
     grpc,
     http2::Connection,
-    keys::Keys,
+    keys::{Content, Keys},
+    kubernetes::Shape,
     plain,
     rate::Length,
     session::{Consistency, Session},
@@ -36,6 +37,8 @@ pub enum Workload {
     LeaseKeepalive,
     /// Open a connection and read a random key on it.
     Connect,
+    /// Write, watch, list and compact as Kubernetes does, and verify the answers.
+    Kubernetes,
 }
 
 impl Workload {
@@ -51,6 +54,7 @@ impl Workload {
             Self::Watch => "watch",
             Self::LeaseKeepalive => "lease-keepalive",
             Self::Connect => "connect",
+            Self::Kubernetes => "kubernetes",
         }
     }
 
@@ -111,16 +115,22 @@ pub struct Options {
     pub key_size: usize,
     /// Size of a value, in bytes.
     pub value_size: usize,
+    /// Content of the values.
+    pub content: Content,
     /// Number of different keys.
     pub key_space: u64,
+    /// Whether all keys are known to exist, so that a workload that reads need not count them.
+    pub is_filled: bool,
     /// Consistency of reads.
     pub consistency: Consistency,
     /// Number of keys in a list; a power of ten.
     pub list_keys: u64,
     /// Share of reads in a mixed workload, in percent.
     pub read_percent: u32,
-    /// Number of watchers.
+    /// Number of watchers; in the workload `kubernetes`, for each kind of object.
     pub watchers: u64,
+    /// Options of the workload `kubernetes`.
+    pub kubernetes: Shape,
 }
 
 /// Checked plan of a run.
@@ -162,7 +172,11 @@ impl Plan {
                 return Err(Failure::new(what, "give at least 1, or leave it out"));
             }
         }
-        let is_grpc_only = matches!(options.workload, Workload::Watch | Workload::LeaseKeepalive);
+        options.kubernetes.check()?;
+        let is_grpc_only = matches!(
+            options.workload,
+            Workload::Watch | Workload::LeaseKeepalive | Workload::Kubernetes
+        );
         if is_grpc_only && options.api != Api::Grpc {
             let what = format!("{} is measured over gRPC only", options.workload.name());
             return Err(Failure::new(what, "leave out --api"));
@@ -186,8 +200,8 @@ impl Plan {
                 ));
             }
             (_, Some(total)) => Length::Total(total),
-            // A watch has no warm-up: its events and writes count from the first write on.
-            (Workload::Watch, None) => {
+            // Watches have no warm-up: events and writes count from the first write on.
+            (Workload::Watch | Workload::Kubernetes, None) => {
                 Length::Time { warm_up: Duration::ZERO, measured: options.duration }
             }
             (_, None) => Length::Time { warm_up: options.warm_up, measured: options.duration },
@@ -280,11 +294,14 @@ pub mod tests {
             rate: None,
             key_size: 18,
             value_size: 256,
+            content: Content::Random,
             key_space: 1_000,
+            is_filled: false,
             consistency: Consistency::Linearizable,
             list_keys: 100,
             read_percent: 90,
             watchers: 10,
+            kubernetes: Shape::default(),
         }
     }
 

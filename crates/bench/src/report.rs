@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fmt, time::Duration};
 use rustix::time::{ClockId, clock_gettime};
 use serde::Serialize;
 
-use crate::{plan::Plan, stats::Tally};
+use crate::{kubernetes::Summary, plan::Plan, stats::Tally};
 
 /// Result of a run. Its JSON has the same field names.
 #[derive(Debug, Serialize)]
@@ -37,6 +37,9 @@ pub struct Report {
     /// Number of transactions that read instead of writing, because the key had changed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub conflicts: Option<u64>,
+    /// For the workload `kubernetes`, everything that it did.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub kubernetes: Option<Summary>,
     /// CPU time that this program used, in seconds. Includes the time before the measurement, such
     /// as filling.
     pub client_cpu_seconds: f64,
@@ -113,6 +116,7 @@ impl Report {
             figures,
             puts: None,
             conflicts: None,
+            kubernetes: None,
             client_cpu_seconds: cpu.as_secs_f64(),
             client_cpu_share: cpu.as_secs_f64() / took.as_secs_f64().max(f64::MIN_POSITIVE),
         }
@@ -134,15 +138,19 @@ pub fn process_cpu() -> Duration {
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { workload, api, clients, connections, .. } = self;
-        writeln!(
+        let endpoints = self.endpoints.join(", ");
+        write!(
             f,
-            "{workload} over {api}: {clients} clients on {connections} connections to {}; keys of \
-             {} bytes, {} of them; values of {} bytes",
-            self.endpoints.join(", "),
-            self.key_size,
-            self.key_space,
-            self.value_size,
+            "{workload} over {api}: {clients} clients on {connections} connections to {endpoints}"
         )?;
+        let Self { key_size, key_space, value_size, .. } = self;
+        match &self.kubernetes {
+            Some(summary) => writeln!(f, "\nall {summary}")?,
+            None => writeln!(
+                f,
+                "; keys of {key_size} bytes, {key_space} of them; values of {value_size} bytes"
+            )?,
+        }
         match &self.puts {
             Some(puts) => {
                 write!(f, "writes:      {puts}")?;

@@ -15,15 +15,19 @@ use tokio::time::timeout;
 use crate::{answer::Answer, failure::Trouble, grpc, keys::end_of, plain};
 
 /// Maximum time to wait for a response; a later one counts as missing.
-const ANSWER_LIMIT: Duration = Duration::from_secs(30);
+pub const ANSWER_LIMIT: Duration = Duration::from_secs(30);
 
 /// Paths of etcd's methods.
-mod path {
+pub mod path {
     use crate::grpc::Path;
 
     pub const PUT: Path = "/etcdserverpb.KV/Put";
     pub const RANGE: Path = "/etcdserverpb.KV/Range";
     pub const TXN: Path = "/etcdserverpb.KV/Txn";
+    pub const COMPACT: Path = "/etcdserverpb.KV/Compact";
+    pub const WATCH: Path = "/etcdserverpb.Watch/Watch";
+    pub const LEASE_GRANT: Path = "/etcdserverpb.Lease/LeaseGrant";
+    pub const LEASE_KEEP_ALIVE: Path = "/etcdserverpb.Lease/LeaseKeepAlive";
 }
 
 /// Consistency of reads.
@@ -42,6 +46,16 @@ pub enum Swapped {
     Yes(u64),
     /// The key was last changed at this other revision; 0 if it does not exist.
     No(u64),
+}
+
+impl Swapped {
+    /// Decodes the response to a transaction of [`swap`].
+    ///
+    /// # Errors
+    /// When it is not such a response.
+    pub fn from_answer(answer: Bytes) -> Result<Self, Trouble> {
+        SwapAnswer::read(answer)
+    }
 }
 
 /// Client of one member.
@@ -154,8 +168,8 @@ impl Session {
         timeout(ANSWER_LIMIT, async {
             match self {
                 Self::Grpc(client) => {
-                    let answer = client.unary(path::TXN, &swap(key, value, known)).await?;
-                    SwapAnswer::read(answer)
+                    let put = PutRequest { key, value, ..PutRequest::default() };
+                    Swapped::from_answer(client.unary(path::TXN, &swap(put, known)).await?)
                 }
                 Self::Plain(client) => {
                     let condition = match known {
@@ -203,16 +217,17 @@ fn range(consistency: Consistency) -> RangeRequest {
     RangeRequest { serializable, ..RangeRequest::default() }
 }
 
-fn swap(key: Bytes, value: Bytes, known: u64) -> TxnRequest {
+/// Returns the transaction that writes a key if it was last changed at revision `known`, and reads
+/// it otherwise.
+pub fn swap(write: PutRequest, known: u64) -> TxnRequest {
     let is_known = Compare {
         result: CompareResult::Equal.into(),
         target: CompareTarget::Mod.into(),
-        key: key.clone(),
+        key: write.key.clone(),
         target_union: Some(TargetUnion::ModRevision(known.cast_signed())),
         ..Compare::default()
     };
-    let read = RangeRequest { key: key.clone(), ..RangeRequest::default() };
-    let write = PutRequest { key, value, ..PutRequest::default() };
+    let read = RangeRequest { key: write.key.clone(), ..RangeRequest::default() };
     let op = |op| vec![RequestOp { request: Some(op) }];
     TxnRequest {
         compare: vec![is_known],

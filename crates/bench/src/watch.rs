@@ -23,13 +23,13 @@ use tokio::{
 use crate::{
     Failure,
     failure::Trouble,
-    grpc::{Client, Path, Stream},
+    grpc::{Client, Stream},
     http2::Connection,
-    keys::{end_of, number_of, numbered_value},
+    keys::{end_of, number_of},
     plan::Plan,
     progress::Progress,
     rate::Pace,
-    session::Session,
+    session::{Session, path},
     stats::Tally,
     watch_decode, workers,
 };
@@ -41,8 +41,6 @@ const OPEN_WRITES: usize = 8;
 
 /// Maximum time for creating the watches of a stream, and for the last events to arrive.
 const PATIENCE: Duration = Duration::from_secs(60);
-
-const WATCH: Path = "/etcdserverpb.Watch/Watch";
 
 /// Result of a watch workload.
 #[derive(Debug)]
@@ -244,7 +242,8 @@ impl Writer {
         write.told.store(0, Ordering::Relaxed);
         write.number.store(number, Ordering::Release);
         let key = plan.keys.key(plan.keys.any(&mut self.random));
-        let value = numbered_value(number, &mut self.random, plan.options.value_size);
+        let value =
+            plan.options.content.numbered_value(number, &mut self.random, plan.options.value_size);
         let outcome = self.session.put(key, value).await;
         match outcome {
             Ok(_) => write.answered.store(self.shared.now(), Ordering::Relaxed),
@@ -285,7 +284,7 @@ impl Watcher {
 
     /// Creates the watches.
     async fn watch(&self) -> Result<Stream, Trouble> {
-        let mut stream = Client::new(&self.connection).stream(WATCH).await?;
+        let mut stream = Client::new(&self.connection).stream(path::WATCH).await?;
         let prefix = self.shared.plan.keys.prefix();
         let range_end = end_of(&prefix);
         let create = WatchCreateRequest { key: prefix, range_end, ..Default::default() };

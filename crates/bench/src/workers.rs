@@ -7,7 +7,10 @@ use std::{
     time::Duration,
 };
 
-use tokio::{runtime, task::JoinSet};
+use tokio::{
+    runtime,
+    task::{JoinError, JoinSet},
+};
 
 use crate::Failure;
 
@@ -37,7 +40,6 @@ where
             runtime.block_on(async {
                 let mut tasks: JoinSet<_> = tasks.into_iter().collect();
                 while let Some(ended) = tasks.join_next().await {
-                    let panicked = |_| Failure::new("a client panicked", "report this as a bug");
                     // After the first failure, the receiver is gone.
                     let _ = sender.send(ended.map_err(panicked).and_then(|ended| ended));
                 }
@@ -55,6 +57,25 @@ where
         }
         look();
     }
+}
+
+/// Runs tasks on the current runtime until all have ended.
+///
+/// # Errors
+/// With the first failure of a task. The others are then aborted.
+pub async fn join<F>(tasks: Vec<F>) -> Result<(), Failure>
+where
+    F: Future<Output = Result<(), Failure>> + Send + 'static,
+{
+    let mut tasks: JoinSet<_> = tasks.into_iter().collect();
+    while let Some(ended) = tasks.join_next().await {
+        ended.map_err(panicked)??;
+    }
+    Ok(())
+}
+
+fn panicked(_: JoinError) -> Failure {
+    Failure::new("a client panicked", "report this as a bug")
 }
 
 #[cfg(test)]

@@ -92,6 +92,20 @@ const IN_LONG_HELP_ONLY: &[&str] = &[
     "list-keys",
     "read-percent",
     "watchers",
+    "compressible",
+    // Details of the load `kubernetes`.
+    "nodes",
+    "pods",
+    "lease-size",
+    "pod-size",
+    "event-size",
+    "pod-percent",
+    "event-percent",
+    "event-ttl",
+    "page-keys",
+    "list-interval",
+    "compact-interval",
+    "report-interval",
 ];
 
 /// Adds examples and the names of variables to the help of a command and of its subcommands. The

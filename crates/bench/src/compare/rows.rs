@@ -2,7 +2,7 @@
 
 use std::{fmt, time::Duration};
 
-use metastore_bench::{Api, Consistency, Options, Report, Workload};
+use metastore_bench::{Api, Consistency, Content, Options, Report, Workload, kubernetes::Shape};
 
 use super::{
     Result, Stop,
@@ -157,11 +157,14 @@ pub fn options(cluster: &Cluster, workload: Workload, clients: u64) -> Options {
         rate: None,
         key_size: 18,
         value_size: 256,
+        content: Content::Random,
         key_space: KEY_SPACE,
+        is_filled: false,
         consistency: Consistency::Linearizable,
         list_keys: 10_000,
         read_percent: 90,
         watchers: 1_000,
+        kubernetes: Shape::default(),
     }
 }
 
