@@ -1,8 +1,8 @@
 # `make help` lists the targets.
 
 # The dev profile is used for the build, the tests and the checks, so that RocksDB is compiled once.
-# PROFILE=release and PROFILE=pgo apply to run, cluster, build and bench. PROFILE=pgo first builds
-# and runs the program to create a profile for profile-guided optimization (PGO).
+# PROFILE=release and PROFILE=pgo apply to run, cluster, build, bench and scale. PROFILE=pgo first
+# builds and runs the program to create a profile for profile-guided optimization (PGO).
 PROFILE ?= dev
 PROFILE_DIR := $(if $(filter dev test,$(PROFILE)),debug,$(PROFILE))
 TARGET_DIR := $(if $(CARGO_TARGET_DIR),$(CARGO_TARGET_DIR),target)
@@ -13,7 +13,8 @@ FUZZ := $(TARGET_DIR)/$(PROFILE_DIR)/metastore-fuzz
 SEEDS ?= 500
 DEPTH ?= 3
 WALKS ?= 100000
-MINUTES ?= 1
+MINUTES ?= $(if $(filter scale,$(MAKECMDGOALS)),30,1)
+SIZE ?= 30GB
 CUTS ?= 10
 ROUNDS ?= 20
 UPGRADES ?= 3
@@ -57,7 +58,7 @@ export PROTOC ?= /opt/homebrew/opt/protobuf@21/bin/protoc
 endif
 endif
 
-.PHONY: help run cluster build release test suites clients statements corners kubernetes products verify lint audit fix sim lifecycle mutants bench chaos powercut diskfaults upgrade fixtures abuse fuzz clean deps
+.PHONY: help run cluster build release test suites clients statements corners kubernetes products verify lint audit fix sim lifecycle mutants bench scale chaos powercut diskfaults upgrade fixtures abuse fuzz clean deps
 
 help: ## list all targets
 	@grep -E '^[a-z]+:.*##' Makefile | sed 's/:.*## /	/' | expand -t 10
@@ -174,9 +175,13 @@ else
 		$(if $(SEED),--seed $(SEED))
 endif
 
-bench: build ## compare three nodes with three of etcd, RUNS=n times each (use PROFILE=release; ETCD=latest; SIZES=1, or TLS=1 USERS=1)
-	etcd=$(ETCD_PROGRAM) && "$(COMPARE)" --metastore "$(BINARY)" --etcd "$$etcd" --rounds $(RUNS) \
-		$(if $(ONLY),--only "$(ONLY)") $(if $(SIZES),--sizes) $(if $(TLS),--tls) $(if $(USERS),--users)
+bench: build ## compare three nodes with three of etcd, RUNS=n times each (use PROFILE=release; ETCD=latest; ONLY=row; SIZES=1, or TLS=1 USERS=1)
+	etcd=$(ETCD_PROGRAM) && exec "$(COMPARE)" --metastore "$(BINARY)" --etcd "$$etcd" --rounds $(RUNS) \
+		$(if $(ONLY),--only "$(ONLY)") $(if $(SIZES),--sizes) $(if $(TLS),--tls) $(if $(USERS),--users) $(ARGS)
+
+scale: build ## hold SIZE=30GB of Kubernetes' data under load for MINUTES=30, beside etcd (use PROFILE=release; ETCD=latest)
+	etcd=$(ETCD_PROGRAM) && exec "$(COMPARE)" --metastore "$(BINARY)" --etcd "$$etcd" --scale \
+		--size "$(SIZE)" --minutes $(MINUTES) $(ARGS)
 
 clean: ## remove build output, except RocksDB's objects; keeps all data
 	rm -f "$(TARGET_DIR)/learned.profdata"

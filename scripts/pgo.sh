@@ -31,6 +31,6 @@ RUSTFLAGS="${RUSTFLAGS:-} -Cprofile-generate=$counts --cfg metastore_counts" \
     "${CARGO:-cargo}" build --profile pgo --workspace --bins --test tidy --target-dir "$target"
 # Remove the counters that macros wrote during the build.
 rm -f "$counts"/*.profraw
-"$target/pgo/metastore-compare" --metastore "$target/pgo/metastore" --alone --rounds 1
+"$target/pgo/metastore-compare" --metastore "$target/pgo/metastore" --alone --rounds 1 --only loads
 "$tool" merge -o "$learned" "$counts"/*.profraw
 rm -rf "$counts"

@@ -1,4 +1,4 @@
-//! `make bench`: compares metastore and etcd side by side on this machine.
+//! `make bench` and `make scale`: compare metastore and etcd side by side on this machine.
 
 mod compare;
 
@@ -7,11 +7,10 @@ use std::process::ExitCode;
 use clap::Parser;
 
 fn main() -> ExitCode {
-    match compare::run(&compare::Options::parse()) {
-        Ok(table) => {
-            println!("{table}");
-            ExitCode::SUCCESS
-        }
+    let options = compare::Options::parse();
+    let print = |section: &str| println!("{section}\n");
+    match compare::janitor::start().and_then(|()| compare::run(&options, print)) {
+        Ok(()) => ExitCode::SUCCESS,
         Err(compare::Stop::NotRun(why)) => {
             println!("NOT RUN: {why}");
             ExitCode::from(77)

@@ -3,22 +3,29 @@
 
 use std::{
     fs::{self, File},
-    net::TcpListener,
+    io,
+    net::{Ipv4Addr, SocketAddr, TcpListener},
     path::{Path, PathBuf},
-    process::{Child, Command, Stdio},
-    sync::Arc,
+    process::{self, Command, Stdio},
+    sync::{
+        Arc,
+        atomic::{AtomicU8, Ordering},
+    },
     thread,
     time::{Duration, Instant},
 };
 
-use metastore_bench::{Access, Login};
-use rustix::process::{Pid, Signal, kill_process};
+use metastore_bench::{Access, Login, Standing};
+use rustix::process::Signal;
 use tempfile::TempDir;
 
-use super::{Result, Stop, certificates::Certificates};
+use super::{
+    Result, Stop, certificates::Certificates, cgroup::Cgroup, janitor, process::Process,
+    relay::Relay, slow_disk::SlowDisk, usage,
+};
 
-/// Maximum time until started members answer.
-const START_LIMIT: Duration = Duration::from_secs(120);
+/// Maximum time until started members answer, until a member stops, and for a change of members.
+const LIMIT: Duration = Duration::from_secs(120);
 
 /// User of the clients of a cluster with users, and the password of all its users.
 const USER: &str = "bench";
@@ -26,6 +33,12 @@ const PASSWORD: &str = "only for a measurement";
 
 /// Interval at which members are polled until they answer.
 const LOOK: Duration = Duration::from_millis(5);
+
+/// Quota of etcd, above all data of a measurement. metastore has none by default.
+const ETCD_QUOTA_BYTES: u64 = 128 << 30;
+
+/// Number of lines of a member's log in an error message.
+const LOG_LINES: usize = 5;
 
 /// Store to measure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,13 +62,37 @@ impl Store {
     }
 }
 
-/// Member: its ports and its process.
+/// Conditions under which members run.
+#[derive(Debug, Clone, Default)]
+pub struct Setup {
+    /// Certificates for TLS on all ports.
+    pub certificates: Option<Certificates>,
+    /// Round trip between members. Clients have none.
+    pub round_trip: Option<Duration>,
+    /// Time by which each sync begins late.
+    pub sync_delay: Option<Duration>,
+    /// Memory of each member, in bytes.
+    pub memory: Option<u64>,
+    /// Election timeout, instead of the default.
+    pub election_timeout: Option<Duration>,
+    /// Directory in which the members' logs outlive the cluster.
+    pub logs: Option<PathBuf>,
+}
+
+/// Member: its addresses, its process and what surrounds that.
 #[derive(Debug)]
 struct Member {
-    id: usize,
-    client_port: u16,
-    peer_port: u16,
-    process: Option<Child>,
+    /// Id of a member of metastore, and the name of a member of etcd.
+    id: u64,
+    client: SocketAddr,
+    peer: SocketAddr,
+    relay: Option<Relay>,
+    /// Whether the member was added to the running cluster.
+    has_joined: bool,
+    // Dropped in this order: the process before its disk and its cgroup.
+    process: Option<Process>,
+    slow_disk: Option<SlowDisk>,
+    cgroup: Option<Cgroup>,
 }
 
 /// Running cluster. Dropping it kills its processes and removes its data.
@@ -63,7 +100,7 @@ struct Member {
 pub struct Cluster {
     store: Store,
     program: PathBuf,
-    certificates: Option<Certificates>,
+    setup: Setup,
     /// Settings of the clients that measure.
     clients: Access,
     /// Settings for requests that need the rights of an administrator.
@@ -79,46 +116,59 @@ impl Cluster {
     /// # Errors
     /// When the members cannot be started or do not answer.
     pub fn start(store: Store, program: &Path, size: usize) -> Result<Self> {
-        Self::start_over(store, program, size, None)
+        Self::start_with(store, program, size, Setup::default())
     }
 
-    /// Starts members like [`Self::start`], with TLS on all ports if there are certificates.
+    /// Starts members like [`Self::start`], under other conditions.
     ///
     /// # Errors
     /// When the members cannot be started or do not answer.
-    pub fn start_over(
-        store: Store,
-        program: &Path,
-        size: usize,
-        certificates: Option<Certificates>,
-    ) -> Result<Self> {
-        let dir = TempDir::with_prefix("metastore-bench-")
-            .map_err(|cause| Stop::failed("make a directory", &cause))?;
-        // Binds all ports at once, so that no port is assigned twice.
-        let listeners: std::io::Result<Vec<_>> =
-            (0..2 * size).map(|_| TcpListener::bind("127.0.0.1:0")).collect();
-        let listeners = listeners.map_err(|cause| Stop::failed("find a free port", &cause))?;
-        let ports: std::io::Result<Vec<_>> =
-            listeners.iter().map(|listener| Ok(listener.local_addr()?.port())).collect();
-        let ports = ports.map_err(|cause| Stop::failed("find a free port", &cause))?;
-        drop(listeners);
-        let members = ports.chunks_exact(2).zip(1..).map(|(ports, id)| {
-            let (client_port, peer_port) = (ports[0], ports[1]);
-            Member { id, client_port, peer_port, process: None }
-        });
-        let access = certificates.as_ref().map(Certificates::access).transpose()?;
+    pub fn start_with(store: Store, program: &Path, size: usize, setup: Setup) -> Result<Self> {
+        let members = members(size, &setup);
+        let members = members.map_err(|cause| Stop::failed("find a free port", &cause))?;
+        let access = setup.certificates.as_ref().map(Certificates::access).transpose()?;
         let access = access.unwrap_or_default();
+        let memory = setup.memory;
         let mut cluster = Self {
             store,
             program: program.to_owned(),
-            certificates,
+            setup,
             clients: access.clone(),
             admin: access,
-            members: members.collect(),
-            dir,
+            members,
+            dir: janitor::directory()?,
         };
+        cluster.limit_memory(memory);
         cluster.start_all()?;
         Ok(cluster)
+    }
+
+    /// Sets the memory of each member for its next start. No member may be running.
+    pub fn limit_memory(&mut self, bytes: Option<u64>) {
+        self.setup.memory = bytes;
+        for member in &mut self.members {
+            member.cgroup = bytes.and_then(Cgroup::new);
+        }
+    }
+
+    /// Returns the `--memory` of metastore. In a cgroup, a quarter is left for the page cache.
+    fn budget(&self, member: &Member) -> Option<u64> {
+        let bytes = self.setup.memory.filter(|_| self.store == Store::Metastore)?;
+        Some(if member.cgroup.is_some() { bytes / 4 * 3 } else { bytes })
+    }
+
+    /// Returns a sentence that says what limits the memory of a member.
+    pub fn describe_memory(&self) -> String {
+        let member = &self.members[0];
+        let cgroup = match self.setup.memory.filter(|_| member.cgroup.is_some()) {
+            Some(bytes) => format!("a cgroup of {} MiB", bytes >> 20),
+            None => "no cgroup, because none can be made here,".to_owned(),
+        };
+        let budget = match self.budget(member) {
+            Some(bytes) => format!("`--memory {}MiB`", bytes >> 20),
+            None => "no option for its memory".to_owned(),
+        };
+        format!("Each member of {} has {cgroup} and {budget}.", self.store.name())
     }
 
     /// Creates users and enables authentication. From now on the clients have a user that may read
@@ -127,8 +177,7 @@ impl Cluster {
     /// # Errors
     /// When the cluster refuses that.
     pub fn enable_users(&mut self) -> Result<()> {
-        let enabled = metastore_bench::enable_users(&self.endpoint(0), &self.admin, USER, PASSWORD);
-        enabled.map_err(|failure| Stop::Failed(failure.to_string()))?;
+        metastore_bench::enable_users(&self.endpoint(0), &self.admin, USER, PASSWORD)?;
         self.clients.login = Some(Arc::new(Login::new(USER, PASSWORD)));
         self.admin.login = Some(Arc::new(Login::new("root", PASSWORD)));
         Ok(())
@@ -149,37 +198,82 @@ impl Cluster {
         for at in 0..self.members.len() {
             self.start_one(at)?;
         }
-        self.wait_for_answers(start)?;
+        self.wait_for_answers()?;
         Ok(start.elapsed())
     }
 
     /// Pauses all members' processes (SIGSTOP). Until [`Self::resume`] they use no CPU time.
-    ///
-    /// # Errors
-    /// When a process no longer exists.
-    pub fn suspend(&self) -> Result<()> {
-        self.pids().try_for_each(|pid| signal(pid, Signal::STOP))
+    pub fn suspend(&self) {
+        (0..self.members.len()).for_each(|at| self.signal(at, Signal::STOP));
     }
 
     /// Continues all members' processes (SIGCONT), and waits until they answer linearizable reads.
     ///
     /// # Errors
     /// When the members do not answer.
-    pub fn resume(&mut self) -> Result<()> {
-        self.pids().try_for_each(|pid| signal(pid, Signal::CONT))?;
-        self.wait_for_answers(Instant::now())
+    pub fn resume(&self) -> Result<()> {
+        (0..self.members.len()).for_each(|at| self.signal(at, Signal::CONT));
+        self.wait_for_answers()
     }
 
-    fn wait_for_answers(&mut self, start: Instant) -> Result<()> {
-        for endpoint in self.endpoints() {
-            if until_it_answers(&endpoint, &self.admin, start + START_LIMIT).is_none() {
-                let (name, dir) = (self.store.name(), self.dir.path().display());
-                let why = format!("{name} at {endpoint} answers nothing; see {dir}");
-                self.dir.disable_cleanup(true);
-                return Err(Stop::Failed(why));
+    /// Sends a signal to a member, if it is running.
+    pub fn signal(&self, at: usize, signal: Signal) {
+        if let Some(process) = &self.members[at].process {
+            process.signal(signal);
+        }
+    }
+
+    fn wait_for_answers(&self) -> Result<()> {
+        self.endpoints().iter().try_for_each(|endpoint| {
+            let answers = || metastore_bench::answers(endpoint, &self.admin).then_some(());
+            self.wait_for(&format!("an answer of {endpoint}"), answers)
+        })
+    }
+
+    /// Polls until the probe returns a value.
+    ///
+    /// # Errors
+    /// When a member dies meanwhile, or after [`LIMIT`].
+    pub fn wait_for<T>(&self, what: &str, mut probe: impl FnMut() -> Option<T>) -> Result<T> {
+        let limit = Instant::now() + LIMIT;
+        while Instant::now() < limit {
+            self.check()?;
+            if let Some(found) = probe() {
+                return Ok(found);
             }
+            thread::sleep(LOOK);
+        }
+        let logs: Vec<_> = self.members.iter().map(|member| self.log_tail(member)).collect();
+        Err(Stop::Failed(format!("waited {LIMIT:?} for {what}{}", logs.concat())))
+    }
+
+    /// Checks that no member has ended by itself.
+    ///
+    /// # Errors
+    /// With the ending of such a member, and the end of its log.
+    pub fn check(&self) -> Result<()> {
+        for member in &self.members {
+            let Some(ending) = member.process.as_ref().and_then(Process::ending) else { continue };
+            if janitor::has_saved_disk() {
+                let why = "the members were killed, because the disk was about to be full";
+                return Err(Stop::Failed(why.to_owned()));
+            }
+            let log = self.log_tail(member);
+            return Err(Stop::Failed(format!("member {} ended with {ending}{log}", member.id)));
         }
         Ok(())
+    }
+
+    fn log_path(&self, member: &Member) -> PathBuf {
+        let directory = self.setup.logs.as_deref().unwrap_or(self.dir.path());
+        directory.join(format!("{}-{}.log", self.store.name(), member.id))
+    }
+
+    /// Returns the last lines of a member's log, each indented on a new line.
+    fn log_tail(&self, member: &Member) -> String {
+        let log = fs::read_to_string(self.log_path(member)).unwrap_or_default();
+        let lines = log.lines().skip(log.lines().count().saturating_sub(LOG_LINES));
+        lines.flat_map(|line| ["\n    ", line]).collect()
     }
 
     /// Starts a member, unless it is running, without waiting for it.
@@ -187,9 +281,19 @@ impl Cluster {
     /// # Errors
     /// When its program cannot be started.
     pub fn start_one(&mut self, at: usize) -> Result<()> {
-        if self.members[at].process.is_none() {
-            let process = self.spawn(at)?;
-            self.members[at].process = Some(process);
+        if self.members[at].process.is_some() {
+            return Ok(());
+        }
+        let what = format!("start {}", self.program.display());
+        let failed = |cause| Stop::failed(&what, &cause);
+        let command = self.command(at).map_err(failed)?;
+        let member = &mut self.members[at];
+        if let Some(delay) = self.setup.sync_delay {
+            let (process, disk) = SlowDisk::spawn(command, delay).map_err(failed)?;
+            member.process = Some(process);
+            member.slow_disk = Some(disk);
+        } else {
+            member.process = Some(Process::spawn(command).map_err(failed)?);
         }
         Ok(())
     }
@@ -197,37 +301,77 @@ impl Cluster {
     /// Stops all members gracefully (SIGTERM).
     ///
     /// # Errors
-    /// When a member cannot be stopped.
+    /// When a member does not stop.
     pub fn stop_all(&mut self) -> Result<()> {
-        (0..self.members.len()).try_for_each(|at| self.stop(at))
+        // Followers stop first, so that nobody waits for a handover or an election.
+        let leader = self.leader().ok();
+        let followers = (0..self.members.len()).filter(|at| Some(*at) != leader);
+        followers.chain(leader).try_for_each(|at| self.stop(at))
     }
 
     /// Stops a member gracefully (SIGTERM).
     ///
     /// # Errors
-    /// When the member cannot be stopped.
+    /// When a member has ended before, or this one does not stop.
     pub fn stop(&mut self, at: usize) -> Result<()> {
-        let Some(mut process) = self.members[at].process.take() else { return Ok(()) };
-        signal(process.id(), Signal::TERM)?;
-        process.wait().map_err(|cause| Stop::failed("stop a member", &cause)).map(drop)
+        self.check()?;
+        let Some(process) = self.members[at].process.take() else { return Ok(()) };
+        process.signal(Signal::TERM);
+        self.wait_for("a member to stop", || process.ending()).map(drop)
     }
 
-    /// Returns the leader's client URL.
+    /// Kills a member (SIGKILL), and waits for its end.
+    pub fn kill(&mut self, at: usize) {
+        self.members[at].process = None;
+    }
+
+    /// Kills a member and deletes its data. Has the member at `through` put a new one in its place,
+    /// with the same addresses, and starts that without waiting for it.
+    ///
+    /// # Errors
+    /// When the cluster refuses the change.
+    pub fn replace(&mut self, at: usize, through: usize) -> Result<()> {
+        let old = self.standing(at)?.member;
+        self.kill(at);
+        let deleted = fs::remove_dir_all(self.data_dir(at));
+        deleted.map_err(|cause| Stop::failed("delete a member's data", &cause))?;
+        let peer_url = self.peer_url(&self.members[at]);
+        let mut refusal = String::new();
+        // etcd refuses changes until its members have been connected for some seconds.
+        let new = self.wait_for("a change of members", || {
+            metastore_bench::replace_member(&self.endpoint(through), &self.admin, old, &peer_url)
+                .inspect_err(|error| refusal = error.to_string())
+                .ok()
+        });
+        self.members[at].id = new.map_err(|stop| Stop::Failed(format!("{refusal}: {stop}")))?;
+        self.members[at].has_joined = true;
+        self.start_one(at)
+    }
+
+    /// Returns a member's status.
+    ///
+    /// # Errors
+    /// When the member does not answer.
+    pub fn standing(&self, at: usize) -> Result<Standing> {
+        self.wait_for("a status", || metastore_bench::standing(&self.endpoint(at), &self.admin))
+    }
+
+    /// Returns the position of the leader.
     ///
     /// # Errors
     /// When no member reports itself as leader.
-    pub fn leader(&self) -> Result<String> {
-        let leader = self.endpoints().into_iter().find(|one| self.leads(one) == Some(true));
-        leader.ok_or_else(|| Stop::Failed("no member says that it leads".to_owned()))
+    pub fn leader(&self) -> Result<usize> {
+        let leads = |at: &usize| {
+            self.members[*at].process.is_some()
+                && metastore_bench::standing(&self.endpoint(*at), &self.admin)
+                    .is_some_and(|standing| standing.member == standing.leader)
+        };
+        self.wait_for("a leader", || (0..self.members.len()).find(leads))
     }
 
-    /// Returns the position of a follower.
-    ///
-    /// # Errors
-    /// When no member reports itself as follower.
-    pub fn follower(&self) -> Result<usize> {
-        let follower = self.endpoints().iter().position(|one| self.leads(one) == Some(false));
-        follower.ok_or_else(|| Stop::Failed("no member says that it follows".to_owned()))
+    /// Returns the position of the member after this one.
+    pub fn after(&self, at: usize) -> usize {
+        (at + 1) % self.members.len()
     }
 
     /// Transfers leadership to a member, unless it is already the leader.
@@ -235,134 +379,158 @@ impl Cluster {
     /// # Errors
     /// When the member does not become leader.
     pub fn have_lead(&self, at: usize) -> Result<()> {
-        let next = self.endpoint(at);
-        let standing = metastore_bench::standing(&next, &self.admin);
-        let leads = standing.is_some_and(|next| {
-            next.member == next.leader
-                || self
-                    .leader()
-                    .is_ok_and(|now| metastore_bench::move_leader(&now, next.member, &self.admin))
-        });
-        let name = self.store.name();
-        leads.then_some(()).ok_or_else(|| Stop::Failed(format!("{name} at {next} does not lead")))
+        let next = self.standing(at)?.member;
+        let leader = self.leader()?;
+        if leader == at || metastore_bench::move_leader(&self.endpoint(leader), next, &self.admin) {
+            return Ok(());
+        }
+        Err(Stop::Failed(format!("member {} does not take the lead", self.members[at].id)))
     }
 
-    /// Returns whether a member is the leader; `None` when it does not answer.
-    fn leads(&self, endpoint: &str) -> Option<bool> {
-        metastore_bench::standing(endpoint, &self.admin).map(|it| it.member == it.leader)
+    fn url(&self, address: SocketAddr) -> String {
+        let scheme = if self.setup.certificates.is_some() { "https" } else { "http" };
+        format!("{scheme}://{address}")
     }
 
-    /// Returns the URL of a port on this machine.
-    fn url(&self, port: u16) -> String {
-        let scheme = if self.certificates.is_some() { "https" } else { "http" };
-        format!("{scheme}://127.0.0.1:{port}")
+    /// Returns the URL at which the others reach a member.
+    fn peer_url(&self, member: &Member) -> String {
+        self.url(member.relay.as_ref().map_or(member.peer, Relay::address))
     }
 
-    fn spawn(&self, at: usize) -> Result<Child> {
-        let Member { id, client_port, peer_port, .. } = &self.members[at];
-        let url = |port: &u16| self.url(*port);
-        let data = self.dir.path().join("data");
+    fn command(&self, at: usize) -> io::Result<Command> {
+        let member = &self.members[at];
         let mut command = Command::new(&self.program);
-        match self.store {
-            Store::Metastore => {
-                let peers: Vec<_> = self.members.iter().map(|one| url(&one.peer_port)).collect();
-                command
-                    .args(["--id", &id.to_string(), "--cluster", &peers.join(",")])
-                    .args(["--port", &client_port.to_string()])
-                    .arg("--data-dir")
-                    .arg(data);
-            }
-            Store::Etcd => {
-                let peers: Vec<_> = self
-                    .members
-                    .iter()
-                    .map(|one| format!("m{}={}", one.id, url(&one.peer_port)))
-                    .collect();
-                command
-                    .args(["--name", &format!("m{id}")])
-                    .args(["--initial-cluster", &peers.join(",")])
-                    .args(["--initial-advertise-peer-urls", &url(peer_port)])
-                    .args(["--listen-peer-urls", &url(peer_port)])
-                    .args(["--advertise-client-urls", &url(client_port)])
-                    .args(["--listen-client-urls", &url(client_port)])
-                    // Raises etcd's quota to 8 GiB; metastore has no quota by default.
-                    .args(["--quota-backend-bytes", &(8_u64 << 30).to_string()])
-                    .arg("--data-dir")
-                    .arg(data.join(id.to_string()));
-            }
-        }
-        if let Some(certificates) = &self.certificates {
-            command.args(certificates.options());
-        }
-        let log = self.dir.path().join(format!("{id}.log"));
-        let log = File::options().create(true).append(true).open(log);
-        let log = log.map_err(|cause| Stop::failed("open a log", &cause))?;
-        let output = log.try_clone().map_err(|cause| Stop::failed("open a log", &cause))?;
-        command.stdin(Stdio::null()).stdout(output).stderr(log);
         for (name, _) in std::env::vars_os() {
             let name_text = name.to_string_lossy();
             if name_text.starts_with("METASTORE_") || name_text.starts_with("ETCD_") {
                 command.env_remove(name);
             }
         }
-        let program = self.program.display();
-        command.spawn().map_err(|cause| Stop::failed(&format!("start {program}"), &cause))
+        self.add_identity(&mut command, at);
+        if let Some(certificates) = &self.setup.certificates {
+            command.args(certificates.options());
+        }
+        if let Some(timeout) = self.setup.election_timeout {
+            command.args(["--election-timeout", &timeout.as_millis().to_string()]);
+        }
+        // A variable, so that versions without the option can be measured too.
+        command.envs(self.budget(member).map(|bytes| ("METASTORE_MEMORY", bytes.to_string())));
+        if let Some(cgroup) = &member.cgroup {
+            cgroup.admit(&mut command)?;
+        }
+        let log = File::options().create(true).append(true).open(self.log_path(member))?;
+        command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
+        Ok(command)
+    }
+
+    /// Adds the options for a member's name, addresses, directory and peers.
+    fn add_identity(&self, command: &mut Command, at: usize) {
+        let member = &self.members[at];
+        let peers = |prefix: &str| {
+            let entry = |one: &Member| format!("{prefix}{}={}", one.id, self.peer_url(one));
+            self.members.iter().map(entry).collect::<Vec<_>>().join(",")
+        };
+        match self.store {
+            Store::Metastore => command
+                .args(["--id", &member.id.to_string(), "--cluster", &peers("")])
+                .args(["--host", &member.client.ip().to_string()])
+                .args(["--port", &member.client.port().to_string()])
+                .args(["--peer-host", &member.peer.to_string()])
+                .args(member.has_joined.then_some("--join")),
+            Store::Etcd => command
+                .args(["--name", &format!("m{}", member.id)])
+                .args(["--initial-cluster", &peers("m")])
+                .args(["--initial-advertise-peer-urls", &self.peer_url(member)])
+                .args(["--listen-peer-urls", &self.url(member.peer)])
+                .args(["--advertise-client-urls", &self.url(member.client)])
+                .args(["--listen-client-urls", &self.url(member.client)])
+                .args(["--quota-backend-bytes", &ETCD_QUOTA_BYTES.to_string()])
+                .args(member.has_joined.then_some("--initial-cluster-state=existing")),
+        };
+        command.arg("--data-dir").arg(self.data_dir(at));
+    }
+
+    /// Returns the directory with all data of a member.
+    pub fn data_dir(&self, at: usize) -> PathBuf {
+        self.dir.path().join(format!("data-{at}"))
     }
 
     /// Returns the client URLs of the running members.
     pub fn endpoints(&self) -> Vec<String> {
-        let running = self.members.iter().zip(0..).filter(|(member, _)| member.process.is_some());
-        running.map(|(_, at)| self.endpoint(at)).collect()
+        let running = self.members.iter().filter(|member| member.process.is_some());
+        running.map(|member| self.url(member.client)).collect()
     }
 
     /// Returns a member's client URL.
     pub fn endpoint(&self, at: usize) -> String {
-        self.url(self.members[at].client_port)
+        self.url(self.members[at].client)
+    }
+
+    /// Returns the number of a member's syncs since its start; 0 unless they are delayed.
+    pub fn syncs(&self, at: usize) -> u64 {
+        self.members[at].slow_disk.as_ref().map_or(0, SlowDisk::syncs)
     }
 
     /// Returns the CPU time that the members' processes have used so far.
     ///
     /// # Errors
-    /// When a process no longer exists.
+    /// When the system does not tell.
     pub fn cpu(&self) -> Result<Duration> {
-        self.pids().map(cpu_of).sum::<Result<Duration>>()
+        self.pids().map(usage::cpu).sum()
     }
 
-    /// Returns the sum of the members' peak memory, in bytes.
+    /// Returns the sum of a size in the members' status, such as `VmRSS`, in bytes.
     ///
     /// # Errors
-    /// When a process no longer exists.
-    pub fn peak_memory(&self) -> Result<u64> {
-        self.pids().map(|pid| memory_of(pid, "VmHWM:")).sum()
+    /// When a member has ended.
+    pub fn memory(&self, name: &str) -> Result<u64> {
+        self.pids().map(|pid| usage::memory(pid, name)).sum()
     }
 
-    /// Returns the sum of the members' current memory, in bytes.
+    /// Returns the sum of a counter of the members' input and output, such as `write_bytes`.
     ///
     /// # Errors
-    /// When a process no longer exists.
-    pub fn memory(&self) -> Result<u64> {
-        self.pids().map(|pid| memory_of(pid, "VmRSS:")).sum()
+    /// When the system does not tell.
+    pub fn io(&self, name: &str) -> Result<u64> {
+        self.pids().map(|pid| usage::io(pid, name)).sum()
     }
 
-    fn pids(&self) -> impl Iterator<Item = u32> {
-        self.members.iter().filter_map(|member| member.process.as_ref()).map(Child::id)
+    /// Returns the id of a member's process, if it is running.
+    pub fn pid(&self, at: usize) -> Option<u32> {
+        self.members[at].process.as_ref().map(Process::id)
+    }
+
+    /// Returns the ids of the running members' processes.
+    pub fn pids(&self) -> impl Iterator<Item = u32> {
+        (0..self.members.len()).filter_map(|at| self.pid(at))
     }
 }
 
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        for process in self.members.iter_mut().filter_map(|member| member.process.as_mut()) {
-            // Fails only if the process has already exited.
-            let _ = process.kill();
-            let _ = process.wait();
-        }
-    }
-}
-
-fn signal(pid: u32, signal: Signal) -> Result<()> {
-    let pid = i32::try_from(pid).ok().and_then(Pid::from_raw);
-    let pid = pid.ok_or_else(|| Stop::Failed("a process without an id".to_owned()))?;
-    kill_process(pid, signal).map_err(|cause| Stop::failed("stop a member or let it go on", &cause))
+/// Creates members with free ports, which are not running yet.
+fn members(size: usize, setup: &Setup) -> io::Result<Vec<Member>> {
+    // On 127.0.0.1, any outgoing connection could take the port of a member that is down. So a
+    // cluster has a loopback address of its own, unless its certificates name that one.
+    static CLUSTERS: AtomicU8 = AtomicU8::new(0);
+    let [.., high, low] = process::id().to_be_bytes();
+    let own = Ipv4Addr::new(127, 64 + CLUSTERS.fetch_add(1, Ordering::Relaxed) % 64, high, low);
+    let host = if setup.certificates.is_some() { Ipv4Addr::LOCALHOST } else { own };
+    // Holds all ports until the end, so that none is assigned twice.
+    let listeners = (0..2 * size).map(|_| TcpListener::bind((host, 0)));
+    let listeners = listeners.collect::<io::Result<Vec<_>>>()?;
+    let members = listeners.chunks_exact(2).zip(1..).map(|(listeners, id)| {
+        let peer = listeners[1].local_addr()?;
+        Ok(Member {
+            id,
+            client: listeners[0].local_addr()?,
+            peer,
+            relay: setup.round_trip.map(|time| Relay::start(peer, time)).transpose()?,
+            has_joined: false,
+            process: None,
+            slow_disk: None,
+            cgroup: None,
+        })
+    });
+    members.collect()
 }
 
 /// Waits until a member answers linearizable reads, at most until `limit`. Returns the time at
@@ -375,45 +543,4 @@ pub fn until_it_answers(endpoint: &str, access: &Access, limit: Instant) -> Opti
         thread::sleep(LOOK);
     }
     Some(Instant::now())
-}
-
-fn read(path: &str) -> Result<String> {
-    fs::read_to_string(path).map_err(|cause| Stop::failed(&format!("read {path}"), &cause))
-}
-
-/// Returns the user and system time of a process and its threads.
-fn cpu_of(pid: u32) -> Result<Duration> {
-    let path = format!("/proc/{pid}/stat");
-    let stat = read(&path)?;
-    // The process name, in brackets, may contain any character. The times are fields 14 and 15.
-    let fields = stat.rsplit_once(')').map_or("", |(_, rest)| rest).split_whitespace();
-    let ticks: Option<u64> = fields.skip(11).take(2).map(|field| field.parse::<u64>().ok()).sum();
-    let ticks = ticks.ok_or_else(|| Stop::Failed(format!("{path} is not as expected: {stat}")))?;
-    Ok(Duration::from_secs_f64(ticks as f64 / rustix::param::clock_ticks_per_second() as f64))
-}
-
-/// Returns a size from a process's status file, in bytes. The file has it in KiB.
-fn memory_of(pid: u32, name: &str) -> Result<u64> {
-    let path = format!("/proc/{pid}/status");
-    let status = read(&path)?;
-    let line = status.lines().find_map(|line| line.strip_prefix(name));
-    let kib = line.and_then(|line| line.trim().trim_end_matches("kB").trim().parse::<u64>().ok());
-    kib.map(|kib| kib << 10).ok_or_else(|| Stop::Failed(format!("{path} has no line {name}")))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn reads_cpu_time_and_memory_of_a_process() {
-        let pid = std::process::id();
-        assert!(memory_of(pid, "VmHWM:").expect("memory") > 1 << 20);
-        let before = cpu_of(pid).expect("a time");
-        // Wait until the clock, which ticks a hundred times a second, has advanced.
-        while cpu_of(pid).expect("a time") == before {
-            std::hint::spin_loop();
-        }
-        assert!(cpu_of(u32::MAX).is_err() && memory_of(u32::MAX, "VmHWM:").is_err());
-    }
 }

@@ -1,14 +1,13 @@
 //! Measures what TLS and users cost: the same loads on clusters with and without them, one right
 //! after the other.
 
-use std::{collections::BTreeMap, fmt, time::Duration};
-
-use tempfile::TempDir;
+use std::{collections::BTreeMap, fmt};
 
 use super::{
-    MEMBERS, Options, Result, Stop,
+    MEMBERS, Options, Result,
     certificates::Certificates,
-    cluster::{Cluster, Store},
+    cluster::{Cluster, Setup, Store},
+    janitor,
     rows::{self, CONNECT, Load, OF_PROTECTION},
     table::median,
 };
@@ -56,7 +55,12 @@ impl Kind {
             _ => (Store::Metastore, &options.metastore),
         };
         let certificates = matches!(self, Self::Tls | Self::EtcdTls).then(|| certificates.clone());
-        let mut cluster = Cluster::start_over(store, program, MEMBERS, certificates)?;
+        let mut cluster = Cluster::start_with(
+            store,
+            program,
+            MEMBERS,
+            Setup { certificates, ..Setup::default() },
+        )?;
         if self == Self::Users {
             cluster.enable_users()?;
         }
@@ -106,26 +110,25 @@ impl fmt::Display for Costs {
 /// # Errors
 /// When a cluster cannot be run.
 pub fn compare(options: &Options) -> Result<Costs> {
-    let dir = TempDir::with_prefix("metastore-bench-")
-        .map_err(|cause| Stop::failed("make a directory", &cause))?;
+    let dir = janitor::directory()?;
     let certificates = Certificates::make(&options.metastore, dir.path())?;
-    let (mut costs, measured) = (Costs::default(), Duration::from_secs(options.seconds));
+    let mut costs = Costs::default();
     for round in 1..=options.rounds {
         let mut clusters = Vec::new();
         for kind in Kind::wanted(options) {
             let cluster = kind.start(options, &certificates)?;
-            rows::fill(&cluster, rows::KEY_SPACE)?;
-            cluster.suspend()?;
+            rows::fill(&cluster, rows::key_space(options))?;
+            cluster.suspend();
             clusters.push((kind, cluster));
         }
         for load in OF_PROTECTION.iter().chain([&CONNECT]) {
             // Alternates which cluster is measured first.
             clusters.reverse();
-            for (kind, cluster) in clusters.iter_mut().filter(|(kind, _)| kind.runs(load)) {
+            for (kind, cluster) in clusters.iter().filter(|(kind, _)| kind.runs(load)) {
                 cluster.resume()?;
                 cluster.have_lead((round - 1) as usize % MEMBERS)?;
-                let result = load.run(cluster, measured)?;
-                cluster.suspend()?;
+                let result = load.run(cluster, options)?;
+                cluster.suspend();
                 eprintln!("round {round}: {}, {}: {result}", load.name, kind.name());
                 costs.add(load.name, *kind, result.report.figures.per_second);
             }

@@ -12,6 +12,9 @@ use super::{
 /// Number of keys that all loads use.
 pub const KEY_SPACE: u64 = 100_000;
 
+/// Number of keys in a list.
+const LIST_KEYS: u64 = 10_000;
+
 /// Warm-up before the measured time of each load.
 const WARM_UP: Duration = Duration::from_secs(1);
 
@@ -26,6 +29,7 @@ pub struct Load {
     /// Connections that the clients share; over HTTP/1.1 each client has its own.
     connections: u64,
     consistency: Consistency,
+    content: Content,
     rate: Option<u64>,
 }
 
@@ -36,8 +40,16 @@ const SHARED: u64 = 8;
 pub const BUSY: u64 = 256;
 
 const fn load(name: &'static str, workload: Workload, clients: u64) -> Load {
-    let (api, consistency) = (Api::Grpc, Consistency::Linearizable);
-    Load { name, workload, api, clients, connections: SHARED, consistency, rate: None }
+    Load {
+        name,
+        workload,
+        api: Api::Grpc,
+        clients,
+        connections: SHARED,
+        consistency: Consistency::Linearizable,
+        content: Content::Random,
+        rate: None,
+    }
 }
 
 /// Offset between the first loads of successive rounds. It is coprime to the number of loads, so
@@ -50,7 +62,7 @@ const WATCHED_RATE: u64 = 20;
 /// All loads, in the order in which the first round runs them. The HTTP writes, which run on
 /// metastore only, are followed by reads: otherwise their compaction would slow down writes that
 /// are measured on both stores.
-const LOADS: [Load; 11] = [
+const LOADS: [Load; 13] = [
     load("put, 256 clients", Workload::Put, BUSY),
     Load {
         connections: BUSY,
@@ -66,6 +78,14 @@ const LOADS: [Load; 11] = [
     },
     load("list of 10,000 keys, 8 clients", Workload::List, 8),
     load("compare and put or read, 256 clients", Workload::Txn, BUSY),
+    Load {
+        content: Content::Compressible,
+        ..load("put, 256 clients, compressible", Workload::Put, BUSY)
+    },
+    Load {
+        content: Content::Compressible,
+        ..load("compare and put or read, 256 clients, compressible", Workload::Txn, BUSY)
+    },
     load("watch, 1,000 watchers, 64 clients write", Workload::Watch, 64),
     Load {
         rate: Some(WATCHED_RATE),
@@ -101,43 +121,49 @@ pub struct Measured {
 }
 
 impl Load {
-    /// Returns whether this load runs on a store, and whether its name contains `only`.
-    pub fn is_wanted(&self, store: Store, only: &str) -> bool {
-        let is_spoken = store == Store::Metastore || self.api == Api::Grpc;
-        is_spoken && self.name.contains(only)
+    /// Returns whether this load runs on a store.
+    pub fn runs_on(&self, store: Store) -> bool {
+        store == Store::Metastore || self.api == Api::Grpc
     }
 
     /// Runs the load on a cluster.
     ///
     /// # Errors
     /// When no request succeeded.
-    pub fn run(&self, cluster: &Cluster, measured: Duration) -> Result<Measured> {
+    pub fn run(&self, cluster: &Cluster, comparison: &super::Options) -> Result<Measured> {
         let endpoints = match self.clients {
             // A write through a follower takes longer, and which member leads is chance.
-            1 => vec![cluster.leader()?],
+            1 => vec![cluster.endpoint(cluster.leader()?)],
             _ => cluster.endpoints(),
         };
-        let options = Options {
+        let options = comparison.shorten(Options {
             endpoints,
             api: self.api,
             connections: self.connections,
-            duration: measured,
+            duration: comparison.measured(),
             rate: self.rate,
             consistency: self.consistency,
+            content: self.content,
+            key_space: key_space(comparison),
             ..options(cluster, self.workload, self.clients)
-        };
+        });
+        let warm_up = options.warm_up;
         let before = cluster.cpu()?;
         let report = run(self.name, options)?;
         let cpu = cluster.cpu()? - before;
-        let whole = WARM_UP + measured;
         let done = match &report.puts {
             // Watch loads have no warm-up.
             Some(_) => report.figures.operations as f64,
-            None => report.figures.per_second * whole.as_secs_f64(),
+            None => report.figures.per_second * (warm_up.as_secs_f64() + report.figures.seconds),
         };
         let cpu_per_operation = cpu.div_f64(done.max(1.0));
         Ok(Measured { name: self.name, report, cpu_per_operation })
     }
+}
+
+/// Returns the number of keys of the loads. A quick run has those of one list.
+pub fn key_space(comparison: &super::Options) -> u64 {
+    comparison.pick(KEY_SPACE, LIST_KEYS)
 }
 
 /// Returns the options that loads have in common: `clients` clients on eight connections to the
@@ -161,7 +187,7 @@ pub fn options(cluster: &Cluster, workload: Workload, clients: u64) -> Options {
         key_space: KEY_SPACE,
         is_filled: false,
         consistency: Consistency::Linearizable,
-        list_keys: 10_000,
+        list_keys: LIST_KEYS,
         read_percent: 90,
         watchers: 1_000,
         kubernetes: Shape::default(),

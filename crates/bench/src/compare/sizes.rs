@@ -58,22 +58,20 @@ const START: &str = "start, 1,000,000 keys";
 const MOST: &str = "put, 3,000,000 keys";
 const MISSED: &str = "1 GiB missed by a member";
 
-/// Measures a store with more data, and adds the values to the table. Skips measurements whose
-/// names do not contain `only`.
+/// Names of the measurements.
+pub const NAMES: [&str; 4] = [MEMORY, START, MOST, MISSED];
+
+/// Measures a store with more data, and adds the values to the table. Skips measurements that
+/// `--only` does not select.
 ///
 /// # Errors
 /// When the store cannot be run.
-pub fn measure(
-    store: Store,
-    program: &Path,
-    measured: Duration,
-    only: &str,
-    table: &mut Table,
-) -> Result<()> {
-    if [MEMORY, START, MOST].iter().any(|name| name.contains(only)) {
-        more_keys(store, program, measured, table)?;
+pub fn measure(comparison: &super::Options, store: Store, table: &mut Table) -> Result<()> {
+    let program = comparison.program(store);
+    if [MEMORY, START, MOST].iter().any(|name| comparison.selects(name)) {
+        more_keys(store, program, comparison.measured(), table)?;
     }
-    if MISSED.contains(only) {
+    if comparison.selects(MISSED) {
         (0..CATCH_UPS).try_for_each(|_| catch_up(store, program, table))?;
     }
     Ok(())
@@ -82,7 +80,7 @@ pub fn measure(
 fn more_keys(store: Store, program: &Path, measured: Duration, table: &mut Table) -> Result<()> {
     let mut cluster = Cluster::start(store, program, MEMBERS)?;
     fill(&cluster, MANY_KEYS)?;
-    table.add_value(store, MEMORY, Quantity::Mib, mib(cluster.memory()?));
+    table.add_value(store, MEMORY, Quantity::Mib, mib(cluster.memory("VmRSS")?));
     cluster.stop_all()?;
     let start = cluster.start_all()?;
     table.add_value(store, START, Quantity::Ms, start.as_secs_f64() * 1e3);
@@ -110,7 +108,7 @@ fn more_keys(store: Store, program: &Path, measured: Duration, table: &mut Table
 fn catch_up(store: Store, program: &Path, table: &mut Table) -> Result<()> {
     let mut cluster = Cluster::start(store, program, MEMBERS)?;
     fill(&cluster, KEY_SPACE)?;
-    let away = cluster.follower()?;
+    let away = cluster.after(cluster.leader()?);
     cluster.stop(away)?;
     let large = Options {
         value_size: AWAY_VALUE_BYTES,

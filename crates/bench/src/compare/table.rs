@@ -1,11 +1,10 @@
 //! Result table of a comparison.
 
-use std::{
-    collections::BTreeMap,
-    fmt::{self, Write},
-};
+use std::{collections::BTreeMap, fmt, time::Duration};
 
-use super::{cluster::Store, rows::Measured};
+use metastore_bench::Figures;
+
+use super::{Stop, cluster::Store, rows::Measured};
 
 /// Measured quantity of a load.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -23,13 +22,11 @@ pub enum Quantity {
     /// 99th percentile latency of writes during a catch-up, divided by that before it; each is the
     /// median over one-second measurements.
     TimesUndisturbed,
+    /// Quantity of a single row, with its unit.
+    Named(&'static str),
 }
 
 impl Quantity {
-    fn digits(self) -> usize {
-        if self == Self::TimesUndisturbed { 2 } else { 0 }
-    }
-
     fn unit(self) -> &'static str {
         match self {
             Self::PerSecond => "a second",
@@ -42,6 +39,7 @@ impl Quantity {
             Self::PercentOfFew => "% of that with 100,000 keys",
             Self::MibPerSecond => "MiB a second until it serves",
             Self::TimesUndisturbed => "times the p99 of puts before, in the median second",
+            Self::Named(unit) => unit,
         }
     }
 }
@@ -53,17 +51,52 @@ pub struct Table {
     /// Rows in the order in which they were first measured.
     rows: Vec<(String, Quantity)>,
     values: BTreeMap<(String, Quantity), [Vec<f64>; 2]>,
+    /// Sentences below the table.
+    notes: Vec<String>,
+    /// First reason why a measurement of metastore is missing.
+    stop: Option<Stop>,
 }
 
 impl Table {
     /// Creates an empty table with the versions of both stores.
     pub fn new(versions: [String; 2]) -> Self {
-        Self { versions, rows: Vec::new(), values: BTreeMap::new() }
+        Self { versions, rows: Vec::new(), values: BTreeMap::new(), notes: Vec::new(), stop: None }
+    }
+
+    /// Adds a sentence below the table, unless it is there.
+    pub fn note(&mut self, note: impl Into<String>) {
+        let note = note.into();
+        if !self.notes.contains(&note) {
+            self.notes.push(note);
+        }
+    }
+
+    /// Notes the requests of a load that failed.
+    pub fn note_errors(&mut self, store: Store, name: &str, figures: &Figures) {
+        for (kind, count) in &figures.errors {
+            self.note(format!("{}, {name}: {count} × {kind}", store.name()));
+        }
+    }
+
+    /// Notes why a store was not measured to the end.
+    pub fn add_stop(&mut self, store: Store, stop: Stop) {
+        let note = format!("Not finished with {}: {stop}", store.name());
+        eprintln!("{note}");
+        self.note(note);
+        if store == Store::Metastore {
+            self.stop.get_or_insert(stop);
+        }
+    }
+
+    /// Returns the first reason why a measurement of metastore is missing.
+    pub fn stop(&self) -> Option<&Stop> {
+        self.stop.as_ref()
     }
 
     /// Adds the result of a load.
     pub fn add(&mut self, store: Store, measured: &Measured) {
         let figures = &measured.report.figures;
+        self.note_errors(store, measured.name, figures);
         for (quantity, value) in [
             (Quantity::PerSecond, figures.per_second),
             (Quantity::MedianUs, figures.latency_us.p50),
@@ -102,23 +135,39 @@ impl fmt::Display for Table {
             let Some([metastore, etcd]) = self.values.get(row) else { continue };
             let (name, quantity) = (&row.0, row.1.unit());
             let (metastore, etcd) = (median(metastore), median(etcd));
-            let ratio = metastore.zip(etcd).map(|(metastore, etcd)| metastore / etcd);
-            let cell = |value: Option<f64>, digits| {
-                let mut text = String::new();
-                // Cannot fail: the target is a string.
-                let _ = value.map(|value| write!(text, "{value:.digits$}"));
-                text
-            };
-            write!(
-                f,
-                "\n| {name} | {quantity} | {} | {} | {} |",
-                cell(metastore, row.1.digits()),
-                cell(etcd, row.1.digits()),
-                cell(ratio, 2)
-            )?;
+            // A ratio to a value that is shown as zero says nothing.
+            let ratio = metastore.zip(etcd.filter(|etcd| *etcd >= 0.005));
+            let ratio = ratio.map(|(metastore, etcd)| format!("{:.2}", metastore / etcd));
+            let [metastore, etcd, ratio] =
+                [metastore.map(number), etcd.map(number), ratio].map(Option::unwrap_or_default);
+            write!(f, "\n| {name} | {quantity} | {metastore} | {etcd} | {ratio} |")?;
         }
-        Ok(())
+        if !self.notes.is_empty() {
+            writeln!(f)?;
+        }
+        self.notes.iter().try_for_each(|note| write!(f, "\n- {note}"))
     }
+}
+
+/// Formats a value with about three digits, or all that it has before the point.
+fn number(value: f64) -> String {
+    if value >= 100.0 || value.fract() == 0.0 {
+        return thousands(value.round() as u64);
+    }
+    format!("{value:.*}", if value >= 10.0 { 1 } else { 2 })
+}
+
+/// Formats a count with commas between the thousands.
+pub fn thousands(count: u64) -> String {
+    match count / 1_000 {
+        0 => count.to_string(),
+        more => format!("{},{:03}", thousands(more), count % 1_000),
+    }
+}
+
+/// Converts a duration to milliseconds.
+pub fn ms(duration: Duration) -> f64 {
+    duration.as_secs_f64() * 1e3
 }
 
 /// Converts bytes to MiB.
@@ -157,5 +206,11 @@ mod tests {
             | put | a second | 40 | 10 | 4.00 |\n\
             | list | µs, p99 | 1 |  |  |";
         assert_eq!(table.to_string(), expected);
+    }
+
+    #[test]
+    fn numbers_have_three_digits_or_all_before_the_point() {
+        let shown = [0.0, 0.031_4, 1.5, 64.62, 999.6, 1_572_864.0].map(number);
+        assert_eq!(shown, ["0", "0.03", "1.50", "64.6", "1,000", "1,572,864"]);
     }
 }
