@@ -60,11 +60,15 @@ const HTTP1_BUFFER_BYTES: usize = 128 << 10;
 
 /// HTTP/2 flow-control windows in bytes: how much a client may send for one request, and for all
 /// requests of a connection, before the server has read it. Every connection can make this process
-/// buffer that much. The window also limits how much one request can send per round trip.
+/// buffer the second amount, whatever the first is.
+///
+/// The first window is also how much one request can send per round trip, so it is most of the
+/// second. The rest keeps other requests going beside one stream that the server does not read.
+/// hyper's adaptive window would let any stranger make the server buffer 16 MiB.
 ///
 /// h2 allows small pieces of unread bodies to take half of the second window, and counts each as
 /// 256 bytes: see [`read_quota`](super::read_quota).
-const HTTP2_STREAM_WINDOW: u32 = 128 << 10;
+const HTTP2_STREAM_WINDOW: u32 = HTTP2_CONNECTION_WINDOW / 4 * 3;
 const HTTP2_CONNECTION_WINDOW: u32 = 1 << 20;
 
 /// Maximum number of concurrent HTTP/2 streams of one connection. A gRPC client opens one for every

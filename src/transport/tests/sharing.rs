@@ -172,3 +172,29 @@ async fn a_refused_request_gets_no_100_continue() {
     shutdown.cancel();
     server.await.expect("no panic");
 }
+
+#[tokio::test]
+async fn a_mebibyte_takes_two_round_trips_and_a_connection_buffers_no_more() {
+    const SETTINGS: u8 = 4;
+    const WINDOW_UPDATE: u8 = 8;
+    const INITIAL_WINDOW_SIZE: [u8; 2] = [0, 4];
+
+    let (port, _shutdown, _server) = serve(echo_or_refuse(), Timeouts::default());
+    let mut socket = connect(port).await;
+    socket.write_all(HTTP2_BEGINNING).await.expect("sent");
+    let number = |bytes: &[u8]| u32::from_be_bytes(bytes.try_into().expect("four bytes"));
+    let mut stream_window = 65_535;
+    let connection_window = loop {
+        let frame = next_frame(&mut socket).await;
+        match frame.kind {
+            SETTINGS => {
+                let setting = frame.payload.chunks(6).find(|it| it[..2] == INITIAL_WINDOW_SIZE);
+                stream_window = setting.map_or(stream_window, |it| number(&it[2..]));
+            }
+            WINDOW_UPDATE => break 65_535 + number(&frame.payload),
+            _ => {}
+        }
+    };
+    assert!((1_u32 << 20).div_ceil(stream_window) <= 2, "{stream_window}");
+    assert!(stream_window < connection_window && connection_window <= 1 << 20);
+}
