@@ -278,27 +278,17 @@ impl PeerClient {
 }
 
 /// Sends a request and decodes the answer.
-async fn answer<M: prost::Message + Default>(
+pub(super) async fn answer<M: prost::Message + Default>(
     request: RequestBuilder,
     own_cluster: Option<u64>,
 ) -> Result<M, CallError> {
     let response = request.send().await.map_err(|error| call_error(&error))?;
-    versioned_answer(response, own_cluster).await.map(|(_, answer)| answer)
-}
-
-/// Decodes an answer, and also returns the protocols that the peer supports.
-pub(super) async fn versioned_answer<M: prost::Message + Default>(
-    response: Response,
-    own_cluster: Option<u64>,
-) -> Result<(Versions, M), CallError> {
-    let versions = understood(&response)?;
+    understood(&response)?;
     if response.status() != StatusCode::OK {
         return Err(refusal(response, own_cluster).await);
     }
     let body = read(response, MAX_ANSWER_BYTES).await?;
-    let answer = M::decode(body);
-    let answer = answer.map_err(|error| CallError::Failed(format!("invalid response: {error}")))?;
-    Ok((versions, answer))
+    M::decode(body).map_err(|error| CallError::Failed(format!("invalid response: {error}")))
 }
 
 /// Returns the protocols that the answering peer supports.

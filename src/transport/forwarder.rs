@@ -1,5 +1,9 @@
 //! Forwards requests to the leader of one term.
 //!
+//! Commands take one [stream](super::forward_stream), and requests about leases another, so that
+//! writes cannot keep a lease from being renewed. The few other requests take one call each. So do
+//! all requests to a leader whose version has no such streams.
+//!
 //! A dead machine closes no connections, so calls to it hang until their timeout. All queues and
 //! limits therefore belong to one leader in one term, and the next leader starts with empty ones.
 //! Once that leader is known, the former one is *deposed*:
@@ -24,7 +28,7 @@ use bytes::Bytes;
 use futures_util::stream;
 use parking_lot::Mutex;
 use prost::Message as _;
-use reqwest::{Body, Response};
+use reqwest::Body;
 use tokio::{
     sync::Semaphore,
     time::{self, Instant},
@@ -32,21 +36,17 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    batches::Batches,
     client::{self, CallError, ForwardError, PeerClient},
     directory::Directory,
+    forward_stream::ForwardStream,
 };
-use crate::{
-    proto::{ForwardRequest, ForwardResponse, forward_request::Request},
-    version::BATCHES,
-};
+use crate::proto::{ForwardRequest, ForwardResponse, forward_request::Request};
 
-/// Maximum number of concurrent requests that are forwarded without a batch. Each has its own
+/// Maximum number of concurrent requests that are forwarded without a stream. Each has its own
 /// connection, and eight followers must not use up the leader's connection limit for peers.
 const MAX_FORWARDS: usize = 96;
 
-/// The same for requests about leases. They have a limit of their own, so that writes cannot keep a
-/// lease from being renewed.
+/// The same for requests about leases.
 const MAX_LEASE_FORWARDS: usize = 32;
 
 /// Maximum time for a request to wait until it can be forwarded.
@@ -63,24 +63,25 @@ pub(super) type ForwardResult = Result<ForwardResponse, ForwardError>;
 #[derive(Debug)]
 pub struct Forwarder {
     leader: Arc<Leader>,
-    batches: Batches,
-    /// Whether an answer of the leader has said that it supports batches.
-    takes_batches: AtomicBool,
+    commands: ForwardStream,
+    leases: ForwardStream,
     forwards: Semaphore,
     lease_forwards: Semaphore,
 }
 
-/// Receiver of the calls.
+/// Receiver of the requests.
 #[derive(Debug)]
 pub(super) struct Leader {
-    id: u64,
-    client: PeerClient,
-    directory: Directory,
-    election_timeout: Duration,
+    pub id: u64,
+    pub client: PeerClient,
+    pub directory: Directory,
+    pub election_timeout: Duration,
+    pub deposed: CancellationToken,
     // Needs a lock, because the raft task sets it and calls read it. Held for one copy.
     /// Time of the leader's last raft message of its term.
     heard: Mutex<Instant>,
-    deposed: CancellationToken,
+    /// Whether the leader has refused a stream because its version has none.
+    lacks_streams: AtomicBool,
 }
 
 impl Forwarder {
@@ -98,11 +99,12 @@ impl Forwarder {
             election_timeout,
             heard: Mutex::new(Instant::now()),
             deposed: CancellationToken::new(),
+            lacks_streams: AtomicBool::new(false),
         });
         Arc::new(Self {
-            batches: Batches::new(Arc::clone(&leader)),
+            commands: ForwardStream::new(Arc::clone(&leader)),
+            leases: ForwardStream::new(Arc::clone(&leader)),
             leader,
-            takes_batches: AtomicBool::new(false),
             forwards: Semaphore::new(MAX_FORWARDS),
             lease_forwards: Semaphore::new(MAX_LEASE_FORWARDS),
         })
@@ -120,8 +122,9 @@ impl Forwarder {
 
     /// Ends the waits for this leader, because a later one is known.
     pub fn depose(&self) {
+        self.commands.close();
+        self.leases.close();
         self.leader.deposed.cancel();
-        self.batches.close();
         self.forwards.close();
         self.lease_forwards.close();
     }
@@ -138,21 +141,24 @@ impl Forwarder {
         request: ForwardRequest,
         timeout: Duration,
     ) -> ForwardResult {
-        let result = if !matches!(request.request, Some(Request::Command(_))) {
-            // Boxed, because this future is large and seldom needed.
-            Box::pin(self.forward_alone(request, timeout)).await
-        } else if self.takes_batches.load(Ordering::Relaxed) {
-            self.batches.forward(request, timeout).await
+        let stream = match request.request {
+            _ if self.leader.lacks_streams.load(Ordering::Relaxed) => None,
+            Some(Request::Command(_)) => Some(&self.commands),
+            Some(Request::KeepAlive(_) | Request::TimeToLive(_)) => Some(&self.leases),
+            _ => None,
+        };
+        let result = if let Some(stream) = stream {
+            stream.forward(request, timeout).await
         } else {
             // In a task of its own, because the caller may get its answer earlier and stop waiting.
-            // The leader's answer is still needed: it shows whether the leader supports batches.
+            // Dropping the call would close its connection.
             let this = Arc::clone(self);
             let call = tokio::spawn(async move { this.forward_alone(request, timeout).await });
             let stopping = |_| Err(ForwardError::Unknown("this node is stopping".to_owned()));
             call.await.unwrap_or_else(stopping)
         };
         match result {
-            Err(ForwardError::Busy) if self.leader.heard.lock().elapsed() > SILENCE => {
+            Err(ForwardError::Busy) if self.leader.heard().elapsed() > SILENCE => {
                 Err(ForwardError::NeverSent("it does not answer".to_owned()))
             }
             result => result,
@@ -169,38 +175,46 @@ impl Forwarder {
             Ok(Err(_closed)) => return Err(deposed()),
             Err(_elapsed) => return Err(ForwardError::Busy),
         };
-        let cluster_id = Some(self.leader.cluster_id());
-        let read = |response| async move {
-            let answer = client::versioned_answer(response, cluster_id).await;
-            answer.map_err(|error| ForwardError::Unknown(error.to_string()))
-        };
-        let body = request.encode_to_vec();
-        let (versions, answer) = self.leader.call("/raft/forward", body, timeout, read).await?;
-        self.takes_batches.store(versions.newest() >= BATCHES, Ordering::Relaxed);
-        Ok(answer)
+        self.leader.call(request.encode_to_vec(), timeout).await
+    }
+}
+
+impl Drop for Forwarder {
+    /// Ends the streams.
+    fn drop(&mut self) {
+        self.depose();
     }
 }
 
 impl Leader {
-    pub(super) fn cluster_id(&self) -> u64 {
-        self.directory.identity().cluster_id
+    /// Returns the URL at which the leader is reached now, or why there is none.
+    pub fn url(&self) -> Result<String, String> {
+        self.directory.peer_url(self.id).ok_or_else(|| "its address is not known yet".to_owned())
     }
 
-    /// Sends `body` to where the leader is reached now, and passes the response to `read`. Gives up
-    /// after `timeout`, or when the leader is deposed.
-    pub(super) async fn call<T, Reading: Future<Output = Result<T, ForwardError>>>(
-        &self,
-        path: &str,
-        body: Vec<u8>,
-        timeout: Duration,
-        read: impl FnOnce(Response) -> Reading,
-    ) -> Result<T, ForwardError> {
+    /// Returns the time of the leader's last raft message of its term.
+    pub fn heard(&self) -> Instant {
+        *self.heard.lock()
+    }
+
+    /// Makes all later requests take one call each.
+    pub fn note_lack_of_streams(&self) {
+        self.lacks_streams.store(true, Ordering::Relaxed);
+    }
+
+    /// Waits as long as a deposed leader may still answer. Returns the error for what it has not.
+    pub async fn last_chance(&self) -> ForwardError {
+        time::sleep_until(self.heard() + self.election_timeout).await;
+        ForwardError::Unknown(format!("member {} lost its lead before it answered", self.id))
+    }
+
+    /// Sends one encoded request and returns its answer. Gives up after `timeout`, or when the
+    /// leader is deposed.
+    async fn call(&self, body: Vec<u8>, timeout: Duration) -> ForwardResult {
         if self.deposed.is_cancelled() {
             return Err(deposed());
         }
-        let Some(url) = self.directory.peer_url(self.id) else {
-            return Err(ForwardError::NeverSent("its address is not known yet".to_owned()));
-        };
+        let url = self.url().map_err(ForwardError::NeverSent)?;
         // Either the connection takes the body, or this call takes it back: never both. So a call
         // that still waits for its connection is known to have no effect.
         let length = body.len();
@@ -209,25 +223,20 @@ impl Leader {
         let body = stream::once(async move {
             to_send.lock().take().ok_or_else(|| io::Error::other("the request was withdrawn"))
         });
-        let request = self.client.stream(&url, path, self.directory.identity(), self.id);
+        let identity = self.directory.identity();
+        let request = self.client.stream(&url, "/raft/forward", identity, self.id);
         let request = request.header(CONTENT_LENGTH, length).body(Body::wrap_stream(body));
         let exchange = async {
-            let sent = request.timeout(timeout).send().await;
-            match sent.map_err(|error| client::call_error(&error)) {
-                Ok(response) => read(response).await,
-                Err(CallError::NotConnected(why)) => Err(ForwardError::NeverSent(why)),
-                Err(other) => Err(ForwardError::Unknown(other.to_string())),
-            }
+            let answer = client::answer(request.timeout(timeout), Some(identity.cluster_id)).await;
+            answer.map_err(|error| match error {
+                CallError::NotConnected(why) => ForwardError::NeverSent(why),
+                other => ForwardError::Unknown(other.to_string()),
+            })
         };
         let given_up = async {
             self.deposed.cancelled().await;
             let is_withdrawn = unsent.lock().take().is_some();
-            if is_withdrawn {
-                return deposed();
-            }
-            let heard = *self.heard.lock();
-            time::sleep_until(heard + self.election_timeout).await;
-            ForwardError::Unknown(format!("member {} lost its lead before it answered", self.id))
+            if is_withdrawn { deposed() } else { self.last_chance().await }
         };
         tokio::select! {
             biased;

@@ -18,6 +18,8 @@
 mod batches;
 pub mod client;
 pub mod directory;
+mod forward_queue;
+mod forward_stream;
 mod forwarder;
 pub mod frame;
 #[doc(hidden)]

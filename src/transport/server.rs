@@ -18,10 +18,7 @@ use axum::{
     routing::{get, post},
 };
 use bytes::Bytes;
-use futures_util::{
-    StreamExt as _,
-    stream::{self, FuturesUnordered},
-};
+use futures_util::{StreamExt as _, stream};
 use http_body_util::LengthLimitError;
 use parking_lot::Mutex;
 use raft::eraftpb::MessageType;
@@ -36,6 +33,7 @@ use super::{
     Dismissal, Joined, PeerService, Timing, batches,
     client::{CallError, PeerClient},
     directory::{Directory, Verdict},
+    forward_stream::{self, MAX_FORWARD_BYTES},
     frame::{self, FrameReader, MAX_FRAME_BYTES},
     headers::{self, CLUSTER, Caller, durable_state_header},
     outbox::StreamKind,
@@ -50,11 +48,7 @@ use crate::{
     raftlog::DurableState,
 };
 
-/// Maximum size of a forwarded request: the largest `--max-request-bytes`, with room for the
-/// message around the body.
-const MAX_FORWARD_BYTES: usize = 20 << 20;
-
-/// Maximum size of the body of any other short call.
+/// Maximum size of the body of a short call, other than a forwarded request.
 const MAX_CALL_BYTES: usize = 1 << 20;
 
 /// Timeout for receiving the body of a short call.
@@ -99,6 +93,7 @@ pub fn router(service: Arc<dyn PeerService>, client: PeerClient, options: Server
         .route(StreamKind::Appends.path(), post(appends))
         .route(snapshot::PATH, post(receive_snapshot))
         .route("/raft/forward", post(forward))
+        .route(forward_stream::PATH, post(forwards))
         .route(batches::PATH, post(forward_batch))
         .route("/raft/join", post(join))
         .route("/raft/founding", get(founding).post(decline))
@@ -248,15 +243,13 @@ async fn forward_batch(State(server): ServerState, request: Request) -> Result<R
         let why = format!("a batch of more than {} commands", batches::MAX_BATCH);
         return Err(Refusal::new(StatusCode::BAD_REQUEST, why));
     }
-    let answers: FuturesUnordered<_> = (0..)
-        .zip(requests)
-        .map(|(place, request)| {
-            let service = Arc::clone(&server.service);
-            async move { (place, service.forward(from, request).await) }
-        })
-        .collect();
-    let pieces = answers.ready_chunks(batches::MAX_BATCH).map(batches::encode);
-    Ok(Body::from_stream(pieces.map(Ok::<_, Infallible>)).into_response())
+    Ok(batches::serve(&server.service, from, requests).into_response())
+}
+
+async fn forwards(State(server): ServerState, request: Request) -> Result<Body, Refusal> {
+    let (caller, Joined { directory, .. }) = server.admit(request.headers())?;
+    let service = Arc::clone(&server.service);
+    Ok(forward_stream::serve(service, &caller, directory, request.into_body(), &server.options))
 }
 
 async fn join(State(server): ServerState, request: Request) -> Result<Response, Refusal> {

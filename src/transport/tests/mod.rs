@@ -1,8 +1,8 @@
 //! Tests of the transport, with members on loopback and a service that records its calls.
 
-mod batches;
 mod calls;
 mod deposing;
+mod forwarding;
 mod listening;
 mod refusals;
 mod sharing;

@@ -14,12 +14,13 @@ use crate::{
     version::PROTOCOL,
 };
 
-const GATED: [&str; 5] = [
+const GATED: [&str; 6] = [
     "/raft/stream/messages",
     "/raft/stream/appends",
     "/raft/snapshot",
     "/raft/forward",
     batches::PATH,
+    crate::transport::forward_stream::PATH,
 ];
 
 async fn status(request: reqwest::RequestBuilder) -> StatusCode {

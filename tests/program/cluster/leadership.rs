@@ -67,8 +67,8 @@ async fn no_request_waits_for_a_silent_leader_once_there_is_a_new_one() {
                 });
             }
         }
-        // Keeps the writes from sharing a call, so that they occupy all calls.
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        // The last writes arrive when the leader has been silent for too long to get them.
+        tokio::time::sleep(Duration::from_millis(80)).await;
     }
     let answers = tokio::time::timeout(DEADLINE, requests.join_all()).await.expect("all answers");
     let mut unknown = 0;
