@@ -71,6 +71,9 @@ struct DirectoryState {
     traffic: Traffic,
     // Needs a lock, because each stream has a task. Held for one copy.
     lineage: Mutex<Option<Arc<str>>>,
+    // Needs a lock, because each stream has a task. Held for one lookup.
+    /// Signal for each peer that it has opened a stream to this member.
+    calls: Mutex<BTreeMap<u64, watch::Sender<()>>>,
 }
 
 #[derive(Debug)]
@@ -102,6 +105,7 @@ impl Directory {
                 word: Mutex::default(),
                 traffic: Traffic::default(),
                 lineage: Mutex::default(),
+                calls: Mutex::default(),
             }),
         };
         directory.set(applied);
@@ -322,6 +326,12 @@ impl Directory {
     /// Records whether a peer has opened its stream to this member with TLS.
     pub(super) fn note_stream_from(&self, peer: u64, has_tls: bool) {
         self.shared.sources.lock().address(peer).calls_with_tls = has_tls;
+        self.shared.calls.lock().entry(peer).or_default().send_replace(());
+    }
+
+    /// Returns a receiver that changes whenever `peer` opens a stream to this member.
+    pub(super) fn streams_from(&self, peer: u64) -> watch::Receiver<()> {
+        self.shared.calls.lock().entry(peer).or_default().subscribe()
     }
 
     /// Returns whether this member would keep a quorum and all its present peers if it refused plain

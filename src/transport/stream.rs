@@ -1,6 +1,6 @@
 //! Stream of raft messages to one peer, which reconnects after a failure.
 
-use std::{convert::Infallible, pin::pin, sync::Arc, time::Duration};
+use std::{convert::Infallible, error::Error, io, iter, pin::pin, sync::Arc, time::Duration};
 
 use axum::http::StatusCode;
 use bytes::{Bytes, BytesMut};
@@ -32,8 +32,8 @@ use crate::{
 /// succeeds.
 const MIN_PAUSE: Duration = Duration::from_millis(50);
 
-/// Maximum delay between two attempts to connect. It limits the time to reach a returning peer to
-/// about an election timeout.
+/// Maximum delay between two attempts to connect. A returning peer ends the delay with its own
+/// stream.
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 
 /// Size up to which messages are combined into one batch, to save system calls.
@@ -95,6 +95,10 @@ pub(super) struct Lane {
     losses: Arc<Losses>,
     context: Arc<Context>,
     members: watch::Receiver<Arc<Members>>,
+    /// Changes when the peer opens a stream to this member.
+    called: watch::Receiver<()>,
+    /// Whether the peer's port has refused a connection since the last search for the peer began.
+    is_port_closed: bool,
     traffic: Arc<PeerTraffic>,
     said: Option<(String, Instant)>,
     /// Lineage with which the stream was opened.
@@ -124,6 +128,7 @@ impl Lane {
         context: Arc<Context>,
     ) -> Self {
         let members = context.directory.subscribe();
+        let called = context.directory.streams_from(peer);
         let traffic = context.directory.traffic(peer);
         Self {
             peer,
@@ -132,6 +137,8 @@ impl Lane {
             losses,
             context,
             members,
+            called,
+            is_port_closed: false,
             traffic,
             said: None,
             presented: None,
@@ -145,6 +152,8 @@ impl Lane {
         let mut moved_to = None;
         loop {
             self.members.mark_unchanged();
+            self.called.mark_unchanged();
+            let mut has_lasted = false;
             if let Some((url, frames, response)) = self.find_peer(moved_to.take()).await {
                 // In etcd's words, because start scripts wait for them.
                 info!(self.context.logger, "established TCP streaming connection with remote peer";
@@ -153,7 +162,9 @@ impl Lane {
                 pause = MIN_PAUSE;
                 self.traffic.streams.inc();
                 self.report(Some(&url));
+                let opened = Instant::now();
                 let ended = self.serve(&url, frames, response).await;
+                has_lasted = opened.elapsed() >= MIN_PAUSE;
                 self.report(None);
                 self.traffic.streams.dec();
                 match ended {
@@ -171,21 +182,30 @@ impl Lane {
             if self.waiting.is_closed() {
                 return;
             }
-            self.pause(pause).await;
-            pause = (pause * 2).min(MAX_PAUSE);
+            // The first attempt after a break shows whether the peer's process has ended, and an
+            // election may wait for that.
+            if !has_lasted {
+                pause = self.pause(pause).await;
+            }
         }
     }
 
-    /// Opens the stream at the first URL at which the peer accepts it, beginning with `first`.
+    /// Opens the stream at the first URL at which the peer accepts it, beginning with `first`. If
+    /// there is none and a port was closed, tells the replica.
     async fn find_peer(
         &mut self,
         first: Option<String>,
     ) -> Option<(String, mpsc::Sender<Bytes>, Response)> {
+        self.is_port_closed = false;
         for url in first.into_iter().chain(self.context.directory.peer_urls(self.peer)) {
             match self.connect(&url).await {
                 Ok((frames, response)) => return Some((url, frames, response)),
                 Err(failure) => self.refused(&url, &failure),
             }
+        }
+        // Without this stream the peer gets no heartbeat response, whatever the other one does.
+        if self.is_port_closed && self.kind == StreamKind::Messages {
+            self.context.inbox.internal(Event::PortRefused(self.peer));
         }
         None
     }
@@ -217,7 +237,10 @@ impl Lane {
         let request = headers::with_durable_state(request, &context.directory.durable_state());
         let request = headers::with_url(request, own_url).body(Body::wrap_stream(batches));
         let exchange = async {
-            let response = request.send().await.map_err(|error| client::call_error(&error))?;
+            let response = request.send().await.map_err(|error| {
+                self.is_port_closed |= is_port_closed(&error);
+                client::call_error(&error)
+            })?;
             let newest = client::understood(&response)?.newest();
             if response.status() != StatusCode::OK {
                 return Err(client::refusal(response, Some(identity.cluster_id)).await);
@@ -326,10 +349,21 @@ impl Lane {
         }
     }
 
-    /// Waits before the next attempt to connect. A change of the members ends the wait early.
-    async fn pause(&mut self, pause: Duration) {
-        let jittered = pause.mul_f64(rand::random_range(0.5..1.0));
-        let _either = time::timeout(jittered, self.members.changed()).await;
+    /// Waits before the next attempt to connect, and returns the pause after that attempt. A change
+    /// of the members ends the wait early. So does a stream from the peer: it is back, and its vote
+    /// may be needed at any moment.
+    async fn pause(&mut self, pause: Duration) -> Duration {
+        let called = async {
+            // Two members whose streams break at once must not wake each other without a rest.
+            time::sleep(MIN_PAUSE / 2).await;
+            self.called.changed().await
+        };
+        tokio::select! {
+            Ok(()) = called => return MIN_PAUSE,
+            _ = self.members.changed() => {}
+            () = time::sleep(pause.mul_f64(rand::random_range(0.5..1.0))) => {}
+        }
+        (pause * 2).min(MAX_PAUSE)
     }
 
     fn refused(&mut self, url: &str, failure: &CallError) {
@@ -377,6 +411,13 @@ impl Lane {
         warn!(self.context.logger, "no stream to a peer";
             "peer" => self.peer, "url" => url, "stream" => self.kind.path(), "error" => why);
     }
+}
+
+/// Returns whether a request failed because nothing listens at the peer's address.
+fn is_port_closed(error: &reqwest::Error) -> bool {
+    iter::successors(error.source(), |cause| Error::source(*cause))
+        .filter_map(|cause| cause.downcast_ref::<io::Error>())
+        .any(|cause| cause.kind() == io::ErrorKind::ConnectionRefused)
 }
 
 /// Waits until the peer has read all messages and ends its answer, but not longer than

@@ -154,6 +154,10 @@ impl Check {
             | Mutant::CampaignWhileRestoring
             | Mutant::BelieveMalformed
             | Mutant::TrustReplacedWrite
+            | Mutant::AgreeWithoutEvidence
+            | Mutant::KeepRefusalForEver
+            | Mutant::GrantToEveryRival
+            | Mutant::HandOverInCircles
             | Mutant::LeadDespiteStall
             | Mutant::LeadDespiteApplyStall
             | Mutant::AskOneSuccessor

@@ -106,6 +106,14 @@ mutants! {
     CampaignWhileRestoring,
     /// Messages of peers are not validated.
     BelieveMalformed,
+    /// A member that still hears its leader votes for one that has lost it.
+    AgreeWithoutEvidence,
+    /// A message of the leader does not take back the report that its port refuses.
+    KeepRefusalForEver,
+    /// Two members that ask for pre-votes at once grant each other's requests.
+    GrantToEveryRival,
+    /// A member that was slow as a leader is taken for fast as soon as it follows.
+    HandOverInCircles,
     /// A leader with a stalled disk keeps its leadership.
     LeadDespiteStall,
     /// A leader with a stalled state machine keeps its leadership.

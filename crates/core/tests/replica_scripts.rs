@@ -13,7 +13,7 @@ mod show;
 #[path = "replica_scripts/timed.rs"]
 mod timed;
 
-use std::{error::Error, path::Path};
+use std::{error::Error, path::Path, time::Duration};
 
 use cluster::{Cluster, Which};
 use goldenscript::Context;
@@ -22,7 +22,7 @@ use metastore_core::{
         AddMember, BindIncarnation, LogPosition, PromoteMember, PublishMember, Put, RemoveMember,
         SetAlarm, command::Op, etcdserverpb::AlarmType,
     },
-    replica::Event,
+    replica::{Event, Options},
 };
 use protobuf::ProtobufEnum as _;
 use raft::eraftpb::{Entry, Message, MessageType};
@@ -68,6 +68,9 @@ scripts! {
     cancel
     disk_stall
     election
+    failover
+    failover_of_five
+    false_alarm
     forwarding
     learner
     long_apply
@@ -81,6 +84,7 @@ scripts! {
     restart
     shorten
     single_voter
+    slow_disk
     snapshot
     snapshot_dropped
     snapshot_in_flight
@@ -150,6 +154,11 @@ enum Step {
     Clear(u64, u64),
     /// Tells a node the newest protocol version that a member speaks. Example: speaks 1 3 2
     Speaks(u64, u64, u32),
+    /// Tells a node that the port of a member refuses connections. Example: refused 2 1
+    Refused(u64, u64),
+    /// Runs all nodes for some election timeouts. In each, the syncs of nodes 1, 2, … take the
+    /// given milliseconds. Prints only the log. Example: syncs 10 40 1 1
+    Syncs(u64, Vec<u64>),
     /// Tells the node that its process was asked to stop.
     Stop(u64),
     /// Lets the log thread write and confirm all queued writes, or this many.
@@ -248,6 +257,8 @@ impl Runner {
             Step::Speaks(node, member, newest) => {
                 cluster.handle(*node, Event::Speaks { member: *member, newest: *newest })
             }
+            Step::Refused(node, member) => cluster.handle(*node, Event::PortRefused(*member)),
+            Step::Syncs(rounds, millis) => self.run_rounds(*rounds, millis),
             Step::Stop(node) => cluster.handle(*node, Event::StepDown),
             Step::Persist(node, count) => cluster.persist(*node, count.unwrap_or(usize::MAX)),
             Step::Apply(node, count) => cluster.apply(*node, count.unwrap_or(usize::MAX)),
@@ -266,6 +277,20 @@ impl Runner {
             Step::Status(nodes) => cluster.status(nodes),
             _ => self.send(step),
         }
+    }
+
+    fn run_rounds(&mut self, rounds: u64, millis: &[u64]) -> Answer {
+        let cluster = &mut self.cluster;
+        for _ in 0..rounds * Options::new(1, 1, 1).election_ticks as u64 {
+            for (node, took) in (1..).zip(millis) {
+                cluster.handle(node, Event::Synced(Duration::from_millis(*took)))?;
+                cluster.handle(node, Event::Tick)?;
+            }
+            cluster.stabilize(&[])?;
+        }
+        let lines = cluster.out.split_inclusive('\n');
+        cluster.out = lines.filter(|line| line.contains(" log: ")).collect();
+        Ok(())
     }
 
     /// Runs the steps that build a command or a message.

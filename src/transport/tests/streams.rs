@@ -65,6 +65,7 @@ async fn a_peer_that_comes_back_on_its_port_is_reached_again() {
     two.stop().await;
     outboxes.send(heartbeat(1, 2, 2));
     one.wait_for(|event| matches!(event, Event::Unreachable(2)));
+    one.wait_for(|event| matches!(event, Event::PortRefused(2)));
     two.restart();
     let start = Instant::now();
     while !two.hears_within(TIMING.heartbeat) {

@@ -84,6 +84,35 @@ async fn no_request_waits_for_a_silent_leader_once_there_is_a_new_one() {
     cluster.assert_same_state().await;
 }
 
+#[tokio::test]
+async fn a_killed_leader_is_replaced_without_an_election_timeout() {
+    // Longer than the test's deadline. The cluster grows from one member, which needs no timeout.
+    let (option, timeout) = ("--election-timeout", "5m");
+    let mut cluster = Cluster::start_with(1, &[(option, timeout)]).await;
+    for id in [2, 3] {
+        let joiner = cluster.prepare_joiner(id);
+        joiner.set(option, timeout);
+        let url = joiner.peer_url();
+        cluster.http(1).add_member(id, &url, false).await;
+        cluster.node_mut(id).start().await;
+    }
+    cluster.http(1).expect(201, Method::POST, "/-/leases", r#"{"id":7,"ttl":600}"#).await;
+    cluster.assert_same_state().await;
+    // The second election needs the vote of a member that has just come back.
+    for value in ["first", "second"] {
+        let leader = cluster.leader().await;
+        cluster.node_mut(leader).kill();
+        assert_ne!(cluster.leader().await, leader);
+        for id in cluster.others(leader) {
+            cluster.http(id).put("key", value).await;
+            assert_eq!(cluster.http(id).get("key").await.as_deref(), Some(value));
+            cluster.http(id).expect(200, Method::POST, "/-/leases/7/keepalive", "").await;
+        }
+        cluster.node_mut(leader).start().await;
+    }
+    cluster.assert_same_state().await;
+}
+
 /// Election timeout so long that a new leader soon after a stop proves a leadership transfer.
 const ELECTION_TIMEOUT: (&str, &str) = ("--election-timeout", "5s");
 

@@ -54,7 +54,8 @@
 //! new clock starts after the checkpoint was proposed. So the lease does not expire early. A keeper
 //! that has lost its leadership meanwhile has no round to confirm in the new term. It answers "not
 //! the leader", and the request goes on to the new leader. Renewal is idempotent, so a second one
-//! does no harm.
+//! does no harm. None of this assumes any time between two leaders: the next one may be elected
+//! right after the round, without an election timeout.
 //!
 //! *Keep-alive and expiry.* While a keep-alive waits, its lease is not proposed for expiry, however
 //! late the answer is. If the expiry was proposed before the request arrived, the renewal follows

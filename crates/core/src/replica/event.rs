@@ -63,6 +63,11 @@ pub enum Event {
     },
     /// A message to this peer was lost.
     Unreachable(u64),
+    /// There is no stream to this peer, and its port refuses connections: its process has probably
+    /// ended. Repeated while that lasts. A false report never endangers safety.
+    PortRefused(u64),
+    /// A sync of the raft log took this long. Not every sync needs to be reported.
+    Synced(Duration),
     /// A peer reported the newest protocol version that it supports.
     Speaks {
         /// The peer.

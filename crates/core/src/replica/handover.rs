@@ -1,6 +1,6 @@
 //! Leadership transfer: because a client requests it, or because this member should stop leading.
 
-use super::{Answer, Effect, Replica};
+use super::{Answer, Effect, Replica, disk_pace::DiskPace};
 use crate::{error::Rejected, machine, proto::RequestId, storage::Engine};
 
 /// Number of election timeouts without progress in applying after which a leader hands over. A
@@ -35,6 +35,9 @@ pub(super) struct Handover {
     /// Applied index, term and tick at which this leader last handed over because its state machine
     /// made no progress.
     stalled: Option<(u64, u64, u64)>,
+    pub disk_pace: DiskPace,
+    /// Last index of the log when the present round of `disk_pace` began.
+    round_index: u64,
 }
 
 impl Handover {
@@ -58,8 +61,8 @@ impl Handover {
 
 impl<E: Engine> Replica<E> {
     /// Hands leadership over if this member should not lead: it is stopping or marked corrupt, or
-    /// its disk or its state machine has stalled. A stalled leader still sends heartbeats, so no
-    /// other member would replace it.
+    /// its disk is slow, or its disk or its state machine has stalled. Such a leader still sends
+    /// heartbeats, so no other member would replace it.
     pub(super) fn leave_lead_to_the_able(&mut self) {
         let election = self.options.election_ticks as u64;
         if self.persisting.oldest_age(self.now) > election {
@@ -73,6 +76,28 @@ impl<E: Engine> Replica<E> {
             self.hand_over("this member is stopping");
         }
         self.step_down_if_corrupt();
+        if self.now.is_multiple_of(election) {
+            self.leave_lead_to_the_faster();
+        }
+    }
+
+    /// Ends a round of timing the disks, and hands leadership over if this member's is too slow.
+    fn leave_lead_to_the_faster(&mut self) {
+        let raft = &self.node.raft;
+        let begun = std::mem::replace(&mut self.handover.round_index, raft.raft_log.last_index());
+        let voters = machine::conf_state(&self.members).voters;
+        let may_hand_over = self.leads() && raft.lead_transferee.is_none();
+        // A member whose disk has stalled still reports the pace of its last syncs, but falls behind.
+        let keeps_up = |id: u64| raft.prs().get(id).is_some_and(|it| it.matched >= begun);
+        let mut able = voters.clone();
+        able.retain(|id| {
+            may_hand_over && *id != raft.id && keeps_up(*id) && !self.is_marked_corrupt(*id)
+        });
+        if let Some(target) = self.handover.disk_pace.end_round(&able, voters.len()) {
+            let why = "its disk is much slower than the others'";
+            slog::info!(self.logger, "transferring leadership to member {target}: {why}");
+            self.node.transfer_leader(target);
+        }
     }
 
     /// Hands leadership over to a member that has applied more than this one. For one entry it does

@@ -10,6 +10,7 @@
 //! ReadIndex round.
 
 mod announcements;
+mod disk_pace;
 mod early_reads;
 mod effect;
 mod elections;
@@ -26,6 +27,7 @@ mod reads;
 mod ready;
 mod snapshots;
 mod status;
+mod succession;
 pub mod validate;
 
 #[cfg(test)]
@@ -37,7 +39,6 @@ use raft::{
     Config, RawNode, ReadOnlyOption, StateRole,
     eraftpb::{Message, MessageType},
 };
-use rand::{SeedableRng as _, rngs::SmallRng};
 use slog::{Drain as _, Level, LevelFilter, Logger};
 
 use crate::{
@@ -55,6 +56,7 @@ pub use event::{Event, Restored, SnapshotMade};
 pub use status::Status;
 
 use announcements::Announcements;
+use elections::Elections;
 use handover::Handover;
 use in_flight::{AppliesInFlight, WritesInFlight};
 use membership::Membership;
@@ -173,9 +175,7 @@ pub struct Replica<E: Engine> {
     announcements: Announcements,
     /// Ticks since the start.
     now: u64,
-    rng: SmallRng,
-    /// This term's election timeout in ticks, with the term and the role for which it was drawn.
-    election_timeout: (usize, u64, StateRole),
+    elections: Elections,
     /// Role last reported to the runtime.
     told: Role,
     stopping: bool,
@@ -228,8 +228,7 @@ impl<E: Engine> Replica<E> {
             peer_durability: PeerDurability::new(peer_states),
             announcements: Announcements::default(),
             now: 0,
-            rng: SmallRng::seed_from_u64(options.seed),
-            election_timeout: (0, u64::MAX, StateRole::Follower),
+            elections: Elections::new(options.seed),
             told,
             stopping: false,
             is_suspended: false,
@@ -276,6 +275,8 @@ impl<E: Engine> Replica<E> {
                 self.snapshot_sent(to, position, success);
             }
             Event::Unreachable(id) => self.node.report_unreachable(id),
+            Event::PortRefused(id) => self.port_refused(id),
+            Event::Synced(took) => self.handover.disk_pace.synced(took),
             Event::Speaks { member, newest } => self.membership.peer_versions.heard(member, newest),
             Event::Announce => self.announce(),
             Event::Suspend(is_suspended) => self.is_suspended = is_suspended,
@@ -354,11 +355,8 @@ impl<E: Engine> Replica<E> {
             MessageType::MsgHeartbeat => (message.commit, message.reject_hint),
             _ => (0, 0),
         };
-        // 4. Step raft. An error (an unknown sender, an old term) is its ordinary way of ignoring a
-        // message.
-        if let Err(e) = self.node.step(message) {
-            slog::debug!(self.logger, "ignored a message: {e}");
-        }
+        // 4. Step raft, unless the message has to wait for the loss of the leader.
+        self.step_in_turn(message);
         // 5. Believe the indexes only if raft now takes the sender for the leader.
         if from == self.node.raft.leader_id {
             self.told_commit = self.told_commit.max(commit);

@@ -10,8 +10,9 @@
 //! Raft's own `recent_active` answers neither question. `ProgressTracker::quorum_recently_active`
 //! resets it at every election timeout, and until then it stays true for members that are down.
 //!
-//! A heartbeat response also carries the applied index of its sender, in a field that raft leaves
-//! empty there. Members of older versions leave it empty too, which counts as index 0.
+//! A heartbeat response also carries the applied index of its sender and the pace of its disk, in
+//! fields that raft leaves empty there. Members of older versions leave them empty too, which counts
+//! as 0.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -78,6 +79,7 @@ impl<E: Engine> Replica<E> {
         answers.last.insert(message.from, self.now);
         if message.get_msg_type() == MessageType::MsgHeartbeatResponse {
             answers.applied.insert(message.from, message.index);
+            self.handover.disk_pace.reported(message.from, message.reject_hint);
         }
         if let Some((_, answered)) = &mut answers.asked {
             answered.insert(message.from);

@@ -185,8 +185,8 @@ impl<E: Engine> Replica<E> {
     pub(super) fn begin_reads(&mut self, effects: &mut Vec<Effect>) {
         let raft = &self.node.raft;
         // Without a leader, or before the leader has committed an entry of its term, raft drops a
-        // round silently. The reads keep waiting.
-        let answers = raft.leader_id != 0 && (!self.leads() || raft.commit_to_current_term());
+        // round silently, a follower's too. The reads keep waiting: they need that entry anyway.
+        let answers = raft.leader_id != 0 && raft.commit_to_current_term();
         let is_due = self.reads.rounds.len() < UNPACED_ROUNDS || self.pacing.is_round_due();
         if answers
             && is_due

@@ -244,6 +244,7 @@ impl<E: Engine> Replica<E> {
                 // Tells the leader how far this member has applied the log. A leader that is stuck
                 // looks for a successor that has applied more.
                 message.index = self.applied.index;
+                message.reject_hint = self.handover.disk_pace.report();
                 effects.push(Effect::Send(message));
             }
             _ => effects.push(Effect::Send(message)),

@@ -20,6 +20,7 @@ mod client;
 mod dice;
 mod disk;
 mod etcd;
+mod failover;
 mod history;
 mod leasing;
 mod lives;
@@ -75,6 +76,8 @@ const EXPECTED: &[(&str, u64)] = &[
     ("messages reordered", 100_000),
     ("messages held up", 50_000),
     ("crashes", 500),
+    ("refusals of a port", 1_000),
+    ("false refusals", 1_000),
     ("graceful stops", 50),
     ("symmetric partitions", 200),
     ("asymmetric partitions", 200),

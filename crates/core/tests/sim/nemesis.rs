@@ -106,6 +106,9 @@ impl World {
                 _ => self.roll_back(),
             }
         }
+        if self.sim.dice.permille(150) {
+            self.false_alarm();
+        }
         let pause = self.sim.dice.between(pause / 4, pause);
         self.sim.schedule(pause, Action::Fault);
     }
@@ -133,6 +136,10 @@ impl World {
         self.sim.tally.add("crashes", 1);
         let (sim, node) = self.with(id);
         node.crash(sim);
+        // A machine that dies refuses no connection.
+        if self.sim.dice.permille(600) {
+            self.close_port(id, 200 * MS);
+        }
         let longest = self.sim.dice.pick(&[300 * MS, 2 * SECOND, 6 * SECOND]);
         let delay = self.sim.dice.between(20 * MS, longest);
         self.sim.schedule(delay, Action::Restart(id));
@@ -288,6 +295,12 @@ impl World {
             self.changes.change = self.addition(promote_when_caught_up);
             self.membership_step();
         }
+    }
+
+    /// Adds a learner that is not promoted by itself.
+    pub fn add_learner(&mut self) {
+        self.changes.change = self.addition(false);
+        self.membership_step();
     }
 
     fn addition(&mut self, promote_when_caught_up: bool) -> Change {

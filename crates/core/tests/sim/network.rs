@@ -56,7 +56,7 @@ impl Network {
                 let held_up = dice.permille(plan.held_up);
                 self.tally.add("messages held up", u64::from(held_up));
                 let longest = if held_up { 3 * SECOND } else { plan.delay };
-                dice.between(100, longest)
+                plan.distance + dice.between(100, longest)
             })
             .collect()
     }

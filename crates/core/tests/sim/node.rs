@@ -51,6 +51,8 @@ pub struct Node {
     next_tick: Time,
     pub paused_until: Time,
     pub slow_disk_until: Time,
+    /// Time that every write of the log takes in addition.
+    pub disk_delay: Time,
     pub slow_apply_until: Time,
     /// The member's clock stands still until then.
     pub clock_stands_until: Time,
@@ -132,6 +134,7 @@ impl Node {
             next_tick: 0,
             paused_until: 0,
             slow_disk_until: 0,
+            disk_delay: 0,
             slow_apply_until: 0,
             clock_stands_until: 0,
             scans_before: 0,
@@ -304,7 +307,10 @@ impl Node {
                 process.announce_due = false;
                 self.inject(sim, Event::Announce);
             }
-            Step::Logged => self.logged(sim),
+            Step::Logged(took) => {
+                process.inbox.push_back(Event::Synced(Duration::from_micros(took)));
+                self.logged(sim);
+            }
             Step::LogConfirmed(number) => {
                 process.log_busy = false;
                 self.inject(sim, Event::Persisted(number));
@@ -532,8 +538,8 @@ impl Node {
         let taken = if sim.dice.permille(700) { waiting } else { 1 };
         process.writing.extend(process.log_queue.drain(..taken));
         let longest = sim.plan.disk;
-        let time = service_time(sim, longest, self.slow_disk_until);
-        sim.step(self.id, self.epoch, time, Step::Logged);
+        let time = self.disk_delay + service_time(sim, longest, self.slow_disk_until);
+        sim.step(self.id, self.epoch, time, Step::Logged(time));
     }
 
     /// Finishes a write. Its confirmation follows, if the node is still alive.

@@ -37,6 +37,8 @@ pub fn event(sim: &mut Sim, node: u64, event: &Event) {
         }
         Event::Cancel(id) => sim.note("cancel", node, &[id.sequence], String::new),
         Event::Unreachable(to) => sim.note("unreachable", node, &[*to], String::new),
+        Event::PortRefused(of) => sim.note("port refused", node, &[*of], String::new),
+        Event::Synced(took) => sim.note("synced", node, &[took.as_micros() as u64], String::new),
         Event::Speaks { member, newest } => {
             sim.note("speaks", node, &[*member, u64::from(*newest)], String::new);
         }

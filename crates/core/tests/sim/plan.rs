@@ -58,6 +58,8 @@ pub struct Plan {
     pub held_up: u64,
     /// Maximum delay of an ordinary message.
     pub delay: Time,
+    /// Time that every message takes in addition.
+    pub distance: Time,
     /// Maximum service time of an ordinary write.
     pub disk: Time,
     /// Maximum service time of an ordinary apply.
@@ -94,6 +96,7 @@ impl Plan {
             doubled: dice.pick(&[0, 10, 50]),
             held_up: dice.pick(&[0, 5, 50]),
             delay: dice.pick(&[1, 5, 20]) * MS,
+            distance: 0,
             disk: dice.pick(&[1, 5, 30]) * MS,
             apply: dice.pick(&[1, 5, 30]) * MS,
             think: dice.pick(&[20, 60, 200]) * MS,

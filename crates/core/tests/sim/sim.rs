@@ -62,6 +62,12 @@ pub enum Action {
         to: u64,
         arrived: Box<Arrived>,
     },
+    /// Lets member `by` connect to a member whose process has ended. Repeats while that is down.
+    Redial {
+        by: u64,
+        of: u64,
+        pause: Time,
+    },
     /// Tells a member that it was removed.
     ToldRemoved(u64),
     /// Lets members without a leader ask the others whether they were removed.
@@ -97,7 +103,8 @@ pub enum Step {
     Tick,
     Pump,
     Announce,
-    Logged,
+    /// A write of the log has ended, after this time.
+    Logged(Time),
     LogConfirmed(u64),
     Applied,
     ApplyConfirmed(Option<Box<Event>>),
@@ -176,9 +183,10 @@ pub struct Sim {
 }
 
 impl Sim {
-    pub fn new(seed: u64, tail: Option<TraceTail>) -> Self {
+    pub fn new(seed: u64, tail: Option<TraceTail>, adjust: impl FnOnce(&mut Plan)) -> Self {
         let mut dice = Dice::new(seed);
-        let plan = Plan::new(seed, &mut dice);
+        let mut plan = Plan::new(seed, &mut dice);
+        adjust(&mut plan);
         let mut sim = Self {
             now: 0,
             queue: BTreeMap::new(),

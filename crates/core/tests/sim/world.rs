@@ -14,7 +14,7 @@ use super::{
     history::{Ask, End},
     nemesis::Changes,
     node::{Node, incarnation},
-    plan::{CONVERGENCE, ELECTION, MS, RECOVERY, SECOND, Time},
+    plan::{CONVERGENCE, ELECTION, MS, Plan, RECOVERY, SECOND, Time},
     requests::{Asker, Ticket},
     sim::{Action, Sim, Step, Tally, TraceTail, Transfer},
     users::Administrator,
@@ -62,7 +62,12 @@ pub struct Report {
 
 impl World {
     pub fn new(seed: u64, tail: Option<TraceTail>) -> Self {
-        let mut sim = Sim::new(seed, tail);
+        Self::with_plan(seed, tail, |_| {})
+    }
+
+    /// Returns a world whose plan is drawn from the seed and then adjusted.
+    pub fn with_plan(seed: u64, tail: Option<TraceTail>, adjust: impl FnOnce(&mut Plan)) -> Self {
+        let mut sim = Sim::new(seed, tail, adjust);
         let founders = sim.plan.founders;
         let founder =
             |id| Founder { id, peer_url: format!("http://m{id}"), incarnation: incarnation(id) };
@@ -169,6 +174,7 @@ impl World {
                     node.inject(&mut self.sim, event);
                 }
             }
+            Action::Redial { by, of, pause } => self.redial(by, of, pause),
             Action::ToldRemoved(id) => {
                 let (sim, node) = self.with(id);
                 node.remove(sim);

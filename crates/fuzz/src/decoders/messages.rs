@@ -113,6 +113,7 @@ fn step(dice: &mut Dice, rig: &mut Rig, sequence: u64) -> Result<bool, Trouble> 
             rig.handle(event)?;
         }
         8 => rig.end_transfers(dice.percent(50))?,
+        9 if dice.percent(50) => rig.handle(Event::PortRefused(1 + dice.below(4)))?,
         9 => rig.handle(Event::Unreachable(1 + dice.below(4)))?,
         _ => return peer(dice, rig),
     }
