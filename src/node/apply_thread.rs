@@ -127,16 +127,21 @@ impl ApplyThread {
         self.machine.flush()
     }
 
-    /// Returns the next task, or `None` if there will be none. Relocates records while it waits.
+    /// Returns the next task, or `None` if there will be none. Relocates or converts records while
+    /// it waits.
     fn next_task(&mut self) -> Result<Option<ApplyTask>, Fatal> {
         loop {
-            if self.report_relocation() {
+            if self.report_relocation() && !self.machine.is_converting() {
                 return Ok(self.tasks.recv().ok());
             }
             match self.tasks.recv_timeout(RELOCATION_PAUSE) {
                 Ok(task) => return Ok(Some(task)),
                 Err(RecvTimeoutError::Disconnected) => return Ok(None),
-                Err(RecvTimeoutError::Timeout) => drop(self.machine.relocate(RELOCATED_AT_ONCE)?),
+                Err(RecvTimeoutError::Timeout) => {
+                    if !self.machine.relocate(RELOCATED_AT_ONCE)? {
+                        self.machine.convert(RELOCATED_AT_ONCE)?;
+                    }
+                }
             }
         }
     }

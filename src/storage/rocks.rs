@@ -520,40 +520,16 @@ impl Reader for RocksFrozen<'_> {
         family: Family,
         range: KeyBounds,
     ) -> Box<dyn Iterator<Item = Result<Pair, Fatal>> + Send + '_> {
-        self.scan_stored(family, range, Values::Read)
+        self.engine.pairs(family, range, Some(&self.snapshot), Values::Read)
     }
 
     fn visit(&self, family: Family, range: KeyBounds, show: Show<'_>) -> Result<(), Fatal> {
-        self.visit_stored(family, range, Values::Read, show)
-    }
-
-    /// Returns an empty row for a value that is left unread.
-    fn scan_stored(
-        &self,
-        family: Family,
-        range: KeyBounds,
-        values: Values,
-    ) -> Box<dyn Iterator<Item = Result<Pair, Fatal>> + Send + '_> {
-        self.engine.pairs(family, range, Some(&self.snapshot), values)
-    }
-
-    fn visit_stored(
-        &self,
-        family: Family,
-        range: KeyBounds,
-        values: Values,
-        show: Show<'_>,
-    ) -> Result<(), Fatal> {
-        let rows = self.engine.rows(family, range, Some(&self.snapshot), values);
+        let rows = self.engine.rows(family, range, Some(&self.snapshot), Values::Read);
         self.engine.walk(family, rows, |rows| match rows.row() {
             Some((key, value)) => show(key, value),
             None => ControlFlow::Break(()),
         })?;
         Ok(())
-    }
-
-    fn resolve(&self, family: Family, key: &[u8], row: Bytes) -> Result<Bytes, Fatal> {
-        if row.is_empty() { Ok(self.get(family, key)?.unwrap_or(row)) } else { Ok(row) }
     }
 
     fn count(&self, family: Family, range: KeyBounds) -> Result<u64, Fatal> {

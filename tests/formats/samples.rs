@@ -267,6 +267,7 @@ fn records() -> Vec<Sample> {
         to: Some(bytes(b"l")),
         ..Deletion::default()
     };
+    let tombstone = Tombstone { revision: 400, sub: 1, changes: 8, ..Tombstone::default() };
     let lease_end = Deletion { revision: 402, lease: 42, ..Deletion::default() };
     let alarm = AlarmMember { member_id: 2, alarm: AlarmType::Nospace.into() };
     let cluster_id = machine::cluster_id(&founding());
@@ -274,7 +275,11 @@ fn records() -> Vec<Sample> {
         message("record KeyRecord", record()),
         message("record Change", change),
         message("record Change, the state before it apart", apart),
-        message("record Tombstone", Tombstone { revision: 400, sub: 1, changes: 8 }),
+        message("record Tombstone", tombstone),
+        message(
+            "record Tombstone, with the creation",
+            Tombstone { create_revision: 300, version: 7, ..tombstone },
+        ),
         message("record LeaseRecord", lease),
         message("record Alarms", Alarms { alarms: vec![alarm] }),
         message("record Members", members()),
@@ -320,6 +325,7 @@ fn database_keys() -> Vec<Sample> {
         key("applied", keys::APPLIED),
         key("members", keys::MEMBERS),
         key("alarms", keys::ALARMS),
+        key("indexed", keys::INDEXED),
     ]
 }
 

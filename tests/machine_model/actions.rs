@@ -39,6 +39,8 @@ pub enum Action {
     Flush,
     /// Relocates about this many bytes of records out of compacted changes.
     Relocate(usize),
+    /// Indexes about this many bytes of records, if the state is being converted to format 6.
+    Convert(usize),
     /// Drops obsolete history from the disk.
     Forget,
     /// Stops the process cleanly and starts it again.
@@ -362,8 +364,10 @@ pub fn any_action() -> impl Strategy<Value = Action> {
         2 => (any_key(), 5..60_u8).prop_map(|(key, times)| Action::Burst(key, times)),
         1 => Just(Action::EnableAuth),
         1 => (1..=PROTOCOL.newest()).prop_map(Action::NewTerm),
+        2 => Just(Action::NewTerm(PROTOCOL.newest())),
         1 => Just(Action::Flush),
         2 => (0..5_000_usize).prop_map(Action::Relocate),
+        4 => prop_oneof![0..1_500_usize, Just(usize::MAX)].prop_map(Action::Convert),
         3 => Just(Action::Forget),
         1 => Just(Action::Restart),
         1 => Just(Action::Crash),

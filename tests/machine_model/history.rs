@@ -21,7 +21,6 @@ use metastore::{
         outcome::Result as Is,
     },
     storage::{Engine, memory::MemoryEngine},
-    version::PROTOCOL,
 };
 use proptest::prelude::*;
 use prost::Message;
@@ -44,7 +43,7 @@ type Checked = Result<(), TestCaseError>;
 pub struct History<S: Store> {
     store: Option<S>,
     machine: StateMachine<S::Engine>,
-    /// Reference member whose disk keeps all obsolete data.
+    /// Reference member whose disk keeps all obsolete data, and that converts to format 6 at once.
     hoarder: StateMachine<MemoryEngine>,
     model: Model,
     permissions: Permissions,
@@ -63,7 +62,8 @@ fn founded<E: Engine>(engine: &E) -> StateMachine<E> {
 }
 
 impl<S: Store> History<S> {
-    pub fn new() -> Self {
+    /// Creates a history whose first leader writes this protocol.
+    pub fn new(spoken: u32) -> Self {
         let store = S::new();
         Self {
             machine: founded(store.engine()).pointing_from(POINT_FROM),
@@ -72,7 +72,7 @@ impl<S: Store> History<S> {
             model: Model::new(),
             permissions: Permissions::default(),
             term: 1,
-            spoken: PROTOCOL.newest(),
+            spoken,
             log: Vec::new(),
             answers: Vec::new(),
         }
@@ -95,12 +95,18 @@ impl<S: Store> History<S> {
             }
             Action::Flush => self.machine.flush().unwrap(),
             Action::Relocate(bytes) => drop(self.machine.relocate(*bytes).unwrap()),
+            Action::Convert(bytes) => drop(self.machine.convert(*bytes).unwrap()),
             Action::Forget => self.store().forget(),
             Action::Restart => self.reopen(S::restart)?,
             Action::Crash => self.reopen(S::crash)?,
             Action::Check => self.check(reads)?,
         }
         Ok(())
+    }
+
+    /// Completes a conversion that has begun, key by key.
+    pub fn finish_conversion(&mut self) {
+        while self.machine.convert(0).unwrap() {}
     }
 
     fn store(&self) -> &S {
@@ -138,6 +144,7 @@ impl<S: Store> History<S> {
         let mut next = first;
         while next < self.log.len() {
             next += self.hoarder.apply_for(false, &self.log[next..]).unwrap().entries.len();
+            self.hoarder.convert(usize::MAX).unwrap();
         }
         Ok(())
     }
@@ -186,6 +193,8 @@ impl<S: Store> History<S> {
         let machine = StateMachine::open(store.engine().clone()).unwrap();
         self.machine = machine.pointing_from(POINT_FROM);
         self.store = Some(store);
+        // Empties the reference member's caches, so that its writes read the key index.
+        self.hoarder = StateMachine::open(self.hoarder.engine().clone()).unwrap();
         let first = self.machine.position().index as usize - 1;
         let batch = self.machine.apply(&self.log[first..]).unwrap();
         self.check_batch(first, &batch)

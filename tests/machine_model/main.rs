@@ -1,6 +1,6 @@
 //! Property test of the state machine against a simple model.
 //!
-//! Random histories of commands, crashes and dropped history run on both storage engines. Every
+//! Random histories of commands, crashes, upgrades and dropped history run on both storage engines. Every
 //! response and every read of a past revision must equal the model's. Every hash must equal that of
 //! a member whose disk never drops anything.
 
@@ -14,7 +14,10 @@ mod model;
 mod permissions;
 mod store;
 
-use metastore::proto::etcdserverpb::{RangeRequest, TxnRequest};
+use metastore::{
+    proto::etcdserverpb::{RangeRequest, TxnRequest},
+    version::{AUTH, PROTOCOL},
+};
 use proptest::{collection::vec, prelude::*};
 
 use actions::{Action, any_action, any_range, any_txn};
@@ -36,11 +39,12 @@ fn any_reads() -> impl Strategy<Value = Reads> {
         .prop_map(|(ranges, txns, page_bytes)| Reads { ranges, txns, page_bytes })
 }
 
-fn run<S: Store>(actions: &[Action], reads: &Reads) -> Result<(), TestCaseError> {
-    let mut history = History::<S>::new();
+fn run<S: Store>(protocol: u32, actions: &[Action], reads: &Reads) -> Result<(), TestCaseError> {
+    let mut history = History::<S>::new(protocol);
     for action in actions {
         history.act(action, reads)?;
     }
+    history.finish_conversion();
     history.check(reads)
 }
 
@@ -56,10 +60,11 @@ proptest! {
 
     #[test]
     fn the_state_machine_in_memory_matches_the_model(
+        protocol in AUTH..=PROTOCOL.newest(),
         actions in vec(any_action(), 1..40),
         reads in any_reads(),
     ) {
-        run::<Memory>(&actions, &reads)?;
+        run::<Memory>(protocol, &actions, &reads)?;
     }
 }
 
@@ -68,9 +73,10 @@ proptest! {
 
     #[test]
     fn the_state_machine_on_rocksdb_matches_the_model(
+        protocol in AUTH..=PROTOCOL.newest(),
         actions in vec(any_action(), 1..40),
         reads in any_reads(),
     ) {
-        run::<Rocks>(&actions, &reads)?;
+        run::<Rocks>(protocol, &actions, &reads)?;
     }
 }

@@ -139,6 +139,8 @@ impl Check {
             Mutant::MissingValueIsEmpty | Mutant::RefusedTxnKeepsWrites | Mutant::CountIsPage => {
                 Self::MachineModel
             }
+            // The model switches to format 6 at any moment, and converts in the smallest steps.
+            Mutant::IndexSkipsKey | Mutant::TrustPartialIndex => Self::MachineModel,
             // Leaders never propose such commands, but the state machine must still refuse them.
             Mutant::ExpireRenewed
             | Mutant::ExpireOfFormerLeader

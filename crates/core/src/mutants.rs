@@ -211,6 +211,10 @@ mutants! {
     LeaveToForgotten,
     /// Garbage collection removes a change that still holds the value of a record.
     ForgetPointed,
+    /// The conversion to format 6 leaves out the first key of each further step.
+    IndexSkipsKey,
+    /// Readers use the key index before the conversion has ended.
+    TrustPartialIndex,
     /// Garbage collection starts before the compaction is durable, so that a crash can bring back
     /// references to removed data.
     ForgetBeforeDurable,

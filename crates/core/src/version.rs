@@ -79,6 +79,9 @@ pub const NAMES: u32 = 7;
 /// First protocol in which the data of a log entry may be compressed.
 pub const COMPRESSION: u32 = 8;
 
+/// First protocol in which the state database has an index of its keys without their values.
+pub const KEY_INDEX: u32 = 8;
+
 /// Range of supported versions, from the oldest to the newest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Versions {

@@ -59,6 +59,9 @@ const STATE_FILES_STOP: i32 = 3 * MOST_FILES_MERGED;
 /// levels.
 const LEVEL_BYTES: u64 = 2 << 30;
 
+/// Maximum bytes of the key index in the base level.
+const INDEX_LEVEL_BYTES: u64 = 16 * MIB as u64;
+
 /// LZ4 acceleration: how many positions it skips while nothing repeats. LZ4's default is 1. With
 /// this value, incompressible data takes half the time, and compressible data about a tenth more
 /// space.
@@ -245,6 +248,12 @@ pub(super) fn family_options(
         options.set_blob_compression_type(DBCompressionType::Lz4);
         options.set_enable_blob_gc(true);
         options.set_blob_gc_force_threshold(VALUES_FORGOTTEN);
+    }
+    if family == Family::Deleted {
+        // Every put writes a small row of the key index here. With the default sizes, the few new
+        // rows of each compaction would be merged with the whole index.
+        options.set_max_bytes_for_level_base(INDEX_LEVEL_BYTES);
+        options.set_target_file_size_base(INDEX_LEVEL_BYTES / 4);
     }
     if matches!(family, Family::Changes | Family::Deleted | Family::History) {
         let floor = floor.clone();

@@ -80,6 +80,7 @@ pub(super) fn step<R: Reader + Sync>(
     reader: &ValueResolver<R>,
     applied: AppliedState,
     limit: Size,
+    notes_creation: bool,
 ) -> Result<(Batch, AppliedState), Fatal> {
     let mut deletions: Deletions = decode::read(reader, Family::Meta, keys::DELETIONS)?
         .ok_or_else(|| Fatal::corrupt("the deletions that are being carried out are missing"))?;
@@ -88,6 +89,7 @@ pub(super) fn step<R: Reader + Sync>(
         Writes::new(reader, AppliedState { revision: deletion.revision - 1, ..applied });
     // Deletions are deferred only in protocols in which changes reference previous states.
     writes.leave_apart = true;
+    writes.notes_creation = notes_creation;
     let found = find(reader, &applied, deletion, limit)?;
     for (key, before) in found.keys {
         writes.bury(&key, before, (deletion.revision, deletion.sub));

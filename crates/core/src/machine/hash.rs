@@ -10,6 +10,7 @@ use super::{
     stop::Stopped,
     store::{
         decode,
+        key_index::{self, Progress},
         read_view::{Keys, ReadView},
     },
 };
@@ -106,18 +107,23 @@ fn hash_with<E: From<Fatal>>(
         update_with_length(&mut hasher, &pair.0);
         update_with_length(&mut hasher, &auth_value(&pair)?);
     }
+    let mut index = IndexAudit::default();
     for family in HASHED_FAMILIES {
         update_with_length(&mut hasher, family.name().as_bytes());
         for pair in reader.scan(family, (Bound::Unbounded, Bound::Unbounded)) {
             go_on()?;
-            let pair = pair?;
-            if !is_compacted(family, &pair, applied.compacted)? {
+            let (key, row) = pair?;
+            index.note(family, &key, &row);
+            if let Some(row) = replicated(family, &key, row, applied.compacted)? {
                 hasher.update([1]);
-                update_with_length(&mut hasher, &pair.0);
-                update_with_length(&mut hasher, &pair.1);
+                update_with_length(&mut hasher, &key);
+                update_with_length(&mut hasher, &row);
             }
         }
         hasher.update([0]);
+    }
+    if Progress::load(reader)? == Progress::Complete {
+        index.add_mismatch(&mut hasher);
     }
     Ok(StateHash {
         position: decode::position(&applied),
@@ -162,16 +168,58 @@ pub(super) fn hash_kv<R: Reader>(moment: &ReadView<'_, R>, revision: u64) -> Sto
     })
 }
 
-/// Returns whether a record is obsolete after this compaction.
-fn is_compacted(family: Family, (key, value): &Pair, compacted: u64) -> Result<bool, Fatal> {
+/// Returns the part of a row that all members have alike. That is nothing of a row that is obsolete
+/// after this compaction, or that belongs to the key index.
+fn replicated(
+    family: Family,
+    key: &[u8],
+    row: Bytes,
+    compacted: u64,
+) -> Result<Option<Bytes>, Fatal> {
     Ok(match family {
-        Family::Changes => keys::change_revision(key)?.0 < compacted,
+        Family::Changes => (keys::change_revision(key)?.0 >= compacted).then_some(row),
+        Family::Deleted if key_index::is_row(&row) => None,
         Family::Deleted => {
-            decode::decode::<Tombstone>(family, key, value.clone())?.revision <= compacted
+            let Tombstone { revision, sub, changes, .. } = decode::decode(family, key, row)?;
+            let common = Tombstone { revision, sub, changes, ..Tombstone::default() };
+            (revision > compacted).then(|| common.encode_to_vec().into())
         }
-        Family::History => keys::history_parts(key)?.1 <= compacted,
-        _ => false,
+        Family::History => (keys::history_parts(key)?.1 > compacted).then_some(row),
+        _ => Some(row),
     })
+}
+
+/// Comparison of the key index with the records that it is derived from. Members in different
+/// stages of the conversion must have the same hash, so the index enters it only if it is wrong.
+#[derive(Default)]
+struct IndexAudit {
+    expected: Sha256,
+    found: Sha256,
+}
+
+impl IndexAudit {
+    fn note(&mut self, family: Family, key: &[u8], row: &[u8]) {
+        match family {
+            Family::Current => {
+                // A damaged record changes the hash by itself.
+                let expected = key_index::row_for(key, row).unwrap_or_default();
+                update_with_length(&mut self.expected, key);
+                update_with_length(&mut self.expected, &expected);
+            }
+            Family::Deleted if key_index::is_row(row) => {
+                update_with_length(&mut self.found, key);
+                update_with_length(&mut self.found, row);
+            }
+            _ => {}
+        }
+    }
+
+    fn add_mismatch(self, hasher: &mut Sha256) {
+        let found = self.found.finalize();
+        if found != self.expected.finalize() {
+            hasher.update(found);
+        }
+    }
 }
 
 fn update_with_length(hasher: &mut Sha256, bytes: &[u8]) {

@@ -17,8 +17,8 @@ pub fn with_origin(founders: Members, data_hash: &[u8]) -> Members {
     Members { origin: origin.finalize().to_vec().into(), ..founders }
 }
 
-/// Stores the founders and the applied position, durably, in a state database that is new or was
-/// just imported.
+/// Stores the founders and the applied position, durably, in a state database that is new, was
+/// just imported, or begins a new cluster.
 ///
 /// # Errors
 /// When the disk refuses a read or the write.
@@ -29,8 +29,10 @@ pub fn store_founders<E: Engine>(
 ) -> Result<(), Fatal> {
     let applied = AppliedState { index, term, ..decode::applied(engine)? };
     let mut batch = Batch::default();
-    // Earlier versions would drop the names at their next change of the members.
-    format::put(&mut batch, format::since(NAMES));
+    // Earlier versions would drop the names at their next change of the members. A later format
+    // must stay, because the rows are in it.
+    let stored = format::stored_format(engine)?.unwrap_or_default();
+    format::put(&mut batch, stored.max(format::since(NAMES)));
     batch.put(Family::Meta, keys::MEMBERS, founders.encode_to_vec());
     batch.put(Family::Meta, keys::APPLIED, applied.encode_to_vec());
     engine.write(batch, false)?;

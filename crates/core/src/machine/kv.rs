@@ -62,7 +62,7 @@ pub(super) fn delete<R: Reader>(
 /// Refuses an etcd put that cannot be applied to the current state.
 pub(super) fn check_put<R: Reader>(writes: &Writes<'_, R>, put: &PutRequest) -> Stopped<()> {
     leases::check(writes, put.lease)?;
-    if (put.ignore_value || put.ignore_lease) && writes.state(&put.key)?.record().is_none() {
+    if (put.ignore_value || put.ignore_lease) && writes.counted(&put.key)?.record().is_none() {
         return Err(Refused::KeyNotFound.into());
     }
     Ok(())

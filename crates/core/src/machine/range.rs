@@ -184,6 +184,9 @@ fn select<R: Reader>(
         if !passes(request, &pair) {
             return ControlFlow::Continue(());
         }
+        // Whether a value comes unasked depends on how this member stores it. If it counted towards
+        // the size, one member could refuse a transaction that another applies.
+        let pair = if wants_values { pair } else { PairRef { value: &[], ..pair } };
         match selection.offer(pair.into()) {
             Ok(None) => ControlFlow::Continue(()),
             Ok(Some(last)) => ControlFlow::Break(Ok(last)),

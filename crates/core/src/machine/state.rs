@@ -1,5 +1,6 @@
 //! The state machine: applies committed log entries as one atomic batch.
 
+mod conversion;
 mod deleting;
 mod relocation;
 mod step;
@@ -15,10 +16,12 @@ use step::{Decoded, Step};
 use super::{
     AppliedBatch, Auth, Changes, SharedAuth, View, alarms,
     deletions::{self, Size},
-    lookups, members,
+    lookups::Lookups,
+    members,
     store::{
         cache::{Prefetched, RecordCache},
         decode, format,
+        key_index::{self, Progress},
         seqlock::{SeqLock, Writer},
     },
 };
@@ -26,7 +29,7 @@ use crate::{
     error::Fatal,
     proto::{Alarms, AppliedState, FoundingRecord, LogPosition, Members, etcdserverpb::AlarmType},
     storage::{Batch, Engine, Family, keys},
-    version::{APART, PROTOCOL},
+    version::PROTOCOL,
 };
 
 /// Maximum bytes of commands that join the first entry of a batch. The bounds on unapplied entries
@@ -124,6 +127,7 @@ impl<E: Engine> StateMachine<E> {
         let at_once = Size::OF_BATCH;
         let mut machine =
             Self { store, epoch, applied, members, alarms, auth, format, relocation, at_once };
+        machine.note_progress(&Progress::load(machine.engine())?);
         machine.finish_deletions()?;
         machine.note_compaction()?;
         Ok(machine)
@@ -229,17 +233,13 @@ impl<E: Engine> StateMachine<E> {
 
     /// Prefetches the records that the commands of a batch will read.
     fn look_up(&self, previous: bool, batch: &[Decoded<'_>]) -> Result<Prefetched<'_, E>, Fatal> {
-        let (mut whole, mut counted) = (Vec::new(), Vec::new());
+        let mut lookups = Lookups { needs_previous: previous, ..Lookups::default() };
         for payload in batch.iter().filter_map(|decoded| decoded.payload.as_ref().ok()) {
-            let may_count = !previous && payload.version >= APART;
             for command in &payload.commands {
-                match lookups::counted(command).filter(|_| may_count) {
-                    Some(key) => counted.push(key),
-                    None => whole.extend(lookups::keys(command)),
-                }
+                lookups.add(command, payload.version);
             }
         }
-        self.store.look_up(whole.into_iter(), counted.into_iter(), self.applied.compacted)
+        self.store.look_up(lookups, self.applied.compacted)
     }
 
     /// Writes an apply batch and updates the state in memory to match.
@@ -248,7 +248,7 @@ impl<E: Engine> StateMachine<E> {
     /// crash applies each entry exactly once.
     fn write(
         &mut self,
-        batch: Batch,
+        mut batch: Batch,
         mut applied: AppliedState,
         members: Option<Arc<Members>>,
         alarms: Option<Arc<Alarms>>,
@@ -262,6 +262,9 @@ impl<E: Engine> StateMachine<E> {
             || alarms.as_deref().is_some_and(|all| alarms::is_raised(all, AlarmType::Corrupt));
         if let Some(auth) = auth {
             self.auth.set(Arc::new(auth));
+        }
+        if self.writes_index() {
+            key_index::add_rows(&mut batch)?;
         }
         let point_from = self.point_from();
         self.relocation.note_written(batch.bytes());

@@ -7,7 +7,7 @@
 
 mod duplicates;
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, ops::ControlFlow};
 
 use bytes::Bytes;
 
@@ -15,12 +15,15 @@ use super::{
     kv::{check_put, delete_range, etcd_put},
     range::{header, is_in_key_order, range},
     stop::Stopped,
-    store::read_view::{Keys, ReadView},
+    store::{
+        kv_ref::PairRef,
+        read_view::{Keys, ReadView},
+    },
     writes::Writes,
 };
 use crate::{
     proto::{
-        KeyRange, KeyRecord, Refused,
+        KeyRange, Refused,
         etcdserverpb::{
             Compare, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, RequestOp,
             ResponseOp, TxnRequest, TxnResponse,
@@ -29,7 +32,7 @@ use crate::{
             response_op::Response,
         },
     },
-    storage::Reader,
+    storage::{Reader, Values},
 };
 
 pub use duplicates::{DuplicateKey, check_duplicates};
@@ -148,21 +151,30 @@ fn choose<'a, R: Reader>(moment: &ReadView<'_, R>, request: &'a TxnRequest) -> S
 /// count as 0, and no comparison of its value holds.
 fn holds<R: Reader>(moment: &ReadView<'_, R>, compare: &Compare) -> Stopped<bool> {
     let keys = Keys::new(&compare.key, &compare.range_end);
+    let uses_value = compare.target() == CompareTarget::Value;
+    let newest = moment.newest().with_values(if uses_value { Values::Read } else { Values::Left });
     let mut found = false;
-    for record in moment.newest().records(&keys) {
-        found = true;
-        if !holds_of(compare, &record?.1) {
-            return Ok(false);
-        }
+    let failed = newest.visit(
+        &keys,
+        |_| uses_value,
+        |pair| {
+            found = true;
+            if holds_of(compare, &pair) {
+                ControlFlow::Continue(())
+            } else {
+                ControlFlow::Break(())
+            }
+        },
+    )?;
+    if failed.is_some() {
+        return Ok(false);
     }
-    let of_none = || {
-        (compare.target() != CompareTarget::Value || mutant!(MissingValueIsEmpty))
-            && holds_of(compare, &KeyRecord::default())
-    };
+    let of_none =
+        || (!uses_value || mutant!(MissingValueIsEmpty)) && holds_of(compare, &PairRef::default());
     Ok(found || of_none())
 }
 
-fn holds_of(compare: &Compare, record: &KeyRecord) -> bool {
+fn holds_of(compare: &Compare, record: &PairRef<'_>) -> bool {
     use TargetUnion as Given;
 
     // A value of another kind than the target counts as missing.
@@ -187,7 +199,7 @@ fn holds_of(compare: &Compare, record: &KeyRecord) -> bool {
         ),
         CompareTarget::Value => {
             let value = given.and_then(|g| if let Given::Value(v) = g { Some(v) } else { None });
-            record.value[..].cmp(value.map_or(&[], |value| &value[..]))
+            record.value.cmp(value.map_or(&[], |value| &value[..]))
         }
     };
     match compare.result() {

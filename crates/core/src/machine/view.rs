@@ -16,12 +16,12 @@ use super::{
         decode,
         history::{self, ChangesPage},
         key_history,
+        key_index::IndexedReader,
         kv_ref::PairRef,
         large_values::{self, Pointer, ValueResolver, is_pointer},
         page_counts::PageCounts,
         read_view::{Keys, ReadView},
         seqlock::{OptimisticRead, SeqLock},
-        snapshot_reader::SnapshotReader,
     },
     txn,
     writes::Writes,
@@ -520,7 +520,7 @@ impl<E: Engine> View<E> {
     /// Runs a read at the revision of the store, which cannot be refused.
     fn read_newest<T>(
         &self,
-        read: impl FnOnce(&ReadView<'_, SnapshotReader<'_, E>>) -> Result<T, Fatal>,
+        read: impl FnOnce(&ReadView<'_, IndexedReader<E::Frozen<'_>>>) -> Result<T, Fatal>,
     ) -> Result<T, Fatal> {
         let read = self.read(0, |moment| Ok(read(moment)?))?;
         read.map_err(|why| Fatal::corrupt(format!("cannot read at the newest revision: {why:?}")))
@@ -531,7 +531,7 @@ impl<E: Engine> View<E> {
     fn read<T>(
         &self,
         oldest: i64,
-        read: impl FnOnce(&ReadView<'_, SnapshotReader<'_, E>>) -> Stopped<T>,
+        read: impl FnOnce(&ReadView<'_, IndexedReader<E::Frozen<'_>>>) -> Stopped<T>,
     ) -> Ruled<T> {
         // The floor must be held before the snapshot is taken, because garbage collection removes
         // history from snapshots too.
@@ -540,8 +540,8 @@ impl<E: Engine> View<E> {
             Some(oldest) => self.engine().floor().keep(oldest),
             None => self.keep_pointed(),
         };
-        let snapshot = SnapshotReader::new(&self.store, &self.epoch)?;
-        let moment = snapshot.view();
+        let snapshot = self.store.reader().freeze();
+        let moment = ReadView::of(&snapshot, &decode::applied(&snapshot)?);
         if !moment.is_deleting {
             return ruled(read(&moment));
         }
@@ -549,8 +549,8 @@ impl<E: Engine> View<E> {
         // that revision on must be held too, and then another snapshot is needed. It may be from
         // after the deletion.
         let _kept = self.engine().floor().keep(moment.revision);
-        let snapshot = SnapshotReader::new(&self.store, &self.epoch)?;
-        ruled(read(&snapshot.view()))
+        let snapshot = self.store.reader().freeze();
+        ruled(read(&ReadView::of(&snapshot, &decode::applied(&snapshot)?)))
     }
 }
 

@@ -18,7 +18,7 @@ use super::{
     LeaseChange, RevisionChanges,
     compaction::{kept_after, kept_since},
     deletions::Size,
-    store::{at_revision, decode, encode, read_view::ReadView},
+    store::{at_revision, decode, encode, key_index, read_view::ReadView},
 };
 use crate::{
     error::Fatal,
@@ -49,6 +49,9 @@ pub(super) struct Writes<'a, R> {
     /// change, instead of copying it. A change still copies the state if the previous change is
     /// already compacted away. All members must switch at the same log entry.
     pub leave_apart: bool,
+    /// Whether a tombstone notes the create revision and version of the deleted record. Members
+    /// need not agree on it.
+    pub notes_creation: bool,
     /// Changes of the current command.
     open: Vec<Change>,
     revisions: Vec<RevisionChanges>,
@@ -133,6 +136,7 @@ impl KeyState {
                 revision: record.mod_revision,
                 sub: record.sub,
                 changes: record.changes,
+                ..Tombstone::default()
             },
             Self::Deleted(tombstone) => *tombstone,
         }
@@ -147,6 +151,7 @@ impl<'a, R: Reader> Writes<'a, R> {
             memory: None,
             applied,
             leave_apart: false,
+            notes_creation: false,
             open: Vec::new(),
             revisions: Vec::new(),
             leases: Vec::new(),
@@ -172,6 +177,7 @@ impl<'a, R: Reader> Writes<'a, R> {
     pub fn nested(&self) -> Writes<'_, Pending<'a, R>> {
         Writes {
             leave_apart: self.leave_apart,
+            notes_creation: self.notes_creation,
             defer_from: self.defer_from,
             max_deleted_bytes: self.max_deleted_bytes,
             memory: Some(self),
@@ -316,7 +322,7 @@ impl<'a, R: Reader> Writes<'a, R> {
         if let Some(record) = decode::read(&self.pending, Family::Current, key)? {
             return Ok(KeyState::Live(record));
         }
-        let tombstone = decode::read(&self.pending, Family::Deleted, key)?;
+        let tombstone = key_index::tombstone(&self.pending, key)?;
         Ok(tombstone.map_or(KeyState::Unknown, KeyState::Deleted))
     }
 
@@ -385,9 +391,18 @@ impl<'a, R: Reader> Writes<'a, R> {
     /// Deletes a key, with `place` as the revision and sub-revision of the change.
     pub fn bury(&mut self, key: &Bytes, before: KeyState, place: (u64, u32)) {
         let (revision, sub) = place;
-        let tombstone = Tombstone { revision, sub, changes: before.last_change().changes + 1 };
+        let noted = before.record().filter(|_| self.notes_creation);
+        let tombstone = Tombstone {
+            revision,
+            sub,
+            changes: before.last_change().changes + 1,
+            create_revision: noted.map_or(0, |record| record.create_revision),
+            version: noted.map_or(0, |record| record.version),
+        };
         self.detach(key, before.record().map_or(0, |record| record.lease));
         self.pending.delete(Family::Current, key.clone());
+        // The tombstone replaces the key's index row. Only an import, whose database has no index,
+        // deletes at a compacted revision.
         if revision > self.compacted() {
             self.pending.put(Family::Deleted, key.clone(), tombstone.encode_to_vec());
         }
@@ -497,7 +512,7 @@ impl<'a, R: Reader> Writes<'a, R> {
     /// references the previous value only if that change is not compacted away.
     fn change(&mut self, key: &Bytes, before: KeyState, after: KeyState) {
         let last = before.last_change();
-        let Tombstone { revision, sub, changes } = after.last_change();
+        let Tombstone { revision, sub, changes, .. } = after.last_change();
         let compacted = self.compacted();
         // 1. Decide whether to reference the previous value or to copy it.
         let is_kept = last.revision >= compacted || mutant!(LeaveToForgotten);

@@ -185,6 +185,7 @@ pub fn is_forgotten(family: Family, key: &[u8], value: &[u8], floor: u64) -> boo
         // The change at the compaction revision itself may still be watched.
         Family::Changes => keys::change_revision(key)
             .is_ok_and(|(revision, _)| revision < mutant!(CompactionDropsEvent, floor, floor + 1)),
+        // A row of the key index begins with a zero byte, and so is no tombstone.
         Family::Deleted => Tombstone::decode(value).is_ok_and(|tombstone| {
             tombstone.revision <= mutant!(ForgetWhatIsNeeded, floor, floor + 1)
         }),
@@ -253,7 +254,8 @@ mod tests {
 
     #[test]
     fn only_history_up_to_the_floor_is_dropped() {
-        let tombstone = Tombstone { revision: 7, sub: 1, changes: 3 }.encode_to_vec();
+        let tombstone =
+            Tombstone { revision: 7, sub: 1, changes: 3, ..Tombstone::default() }.encode_to_vec();
         let sample = keys::history(b"a\0", 7, u32::MAX);
         for (floor, forgotten) in [(6, false), (7, true), (u64::MAX, true)] {
             assert_eq!(is_forgotten(Family::Deleted, b"a", &tombstone, floor), forgotten);
@@ -264,6 +266,7 @@ mod tests {
         assert!(!is_forgotten(Family::Changes, &keys::change(7, 0), b"", 7));
         assert!(!is_forgotten(Family::Changes, b"a", b"", u64::MAX));
         assert!(!is_forgotten(Family::Deleted, b"a", b"\xff", u64::MAX));
+        assert!(!is_forgotten(Family::Deleted, b"a", b"\0\0\x08\x02\x10\x02", u64::MAX));
         assert!(!is_forgotten(Family::History, b"a", b"", u64::MAX));
     }
 }

@@ -18,7 +18,7 @@ pub const RAFT_FORMAT_VERSION: u32 = 1;
 /// Format version of the state database that this version writes once all members can read it. It
 /// is also the format version of a snapshot, which is a state database. See
 /// [`version`](crate::version).
-pub const STATE_FORMAT_VERSION: u32 = 5;
+pub const STATE_FORMAT_VERSION: u32 = 6;
 
 /// Oldest format version of the state database that this version reads. New databases are written
 /// in it.
@@ -70,6 +70,9 @@ pub const ALARMS: &[u8] = b"alarms";
 
 /// `meta`: deferred deletions in progress, of key ranges and of leases with their keys.
 pub const DELETIONS: &[u8] = b"deletions";
+
+/// `meta`: how far the key index is built. Since format 6.
+pub const INDEXED: &[u8] = b"indexed";
 
 /// `meta`: whether authentication is enabled, and the auth revision.
 pub const AUTH: &[u8] = b"auth";
@@ -353,7 +356,8 @@ mod tests {
             LIVE_STATE,
             PEER_STATES,
         ];
-        let meta = [FORMAT, APPLIED, MEMBERS, ALARMS, DELETIONS, AUTH, AUTH_USERS, AUTH_ROLES];
+        let meta =
+            [FORMAT, APPLIED, MEMBERS, ALARMS, DELETIONS, INDEXED, AUTH, AUTH_USERS, AUTH_ROLES];
         for family in [state.as_slice(), &meta] {
             let distinct: std::collections::BTreeSet<_> = family.iter().collect();
             assert_eq!(distinct.len(), family.len());

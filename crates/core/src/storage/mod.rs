@@ -39,7 +39,7 @@ pub enum Family {
     Current,
     /// State database: (revision, sub) -> change.
     Changes,
-    /// State database: key -> tombstone.
+    /// State database: key -> tombstone or, from format 6 on, the metadata of a key that exists.
     Deleted,
     /// State database: (key, revision, sub) of every 16th change of a key.
     History,
@@ -145,7 +145,7 @@ pub type Show<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>;
 /// Lower and upper bound of a scan.
 pub type KeyBounds = (Bound<Bytes>, Bound<Bytes>);
 
-/// Whether a scan reads the values that lie in blob files.
+/// Whether a scan reads the values of its keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Values {
     /// Reads them along with their keys, which is cheapest if most are needed.
@@ -293,6 +293,11 @@ pub trait Reader {
     /// # Errors
     /// When the disk refuses the read.
     fn count(&self, family: Family, range: KeyBounds) -> Result<u64, Fatal>;
+
+    /// Returns whether the family `deleted` has a stored row for every key of `current`.
+    fn has_key_index(&self) -> bool {
+        false
+    }
 }
 
 /// One database. Cheap to clone; clones share the same database.

@@ -185,6 +185,11 @@ impl<R: Reader> Reader for Pending<'_, R> {
             self.base.count(family, range)
         }
     }
+
+    /// The batch has no index rows for the keys that it writes.
+    fn has_key_index(&self) -> bool {
+        self.base.has_key_index() && !self.overlays.contains_key(&Family::Current)
+    }
 }
 
 type Pairs<'a> = Box<dyn Iterator<Item = Result<Pair, Fatal>> + Send + 'a>;

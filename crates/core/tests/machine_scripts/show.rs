@@ -188,6 +188,10 @@ pub fn dump(engine: &MemoryEngine, compacted: u64) -> Answer {
         writeln!(out, "current \"{}\" {}", key.escape_ascii(), self::record(&record))?;
     }
     for (key, value) in pairs(engine, Family::Deleted)? {
+        // A row of the key index only repeats the record.
+        if value.starts_with(&[0]) {
+            continue;
+        }
         let Tombstone { revision, changes, .. } = Tombstone::decode(value)?;
         writeln!(out, "deleted \"{}\" at {revision} changes {changes}", key.escape_ascii())?;
     }

@@ -232,6 +232,7 @@ impl Node {
                 check_keys(sim, self.id, revision, &page.kvs);
             }
             process.machine.relocate(RELOCATED_AT_ONCE)?;
+            process.machine.convert(0)?;
             if sim.dice.permille(60) {
                 process.machine.engine().forget();
             }

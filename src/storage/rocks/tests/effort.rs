@@ -18,6 +18,8 @@ pub struct Effort {
     pub values_apart: u64,
     /// Bytes of the values that were looked up by their keys.
     pub bytes_got: u64,
+    /// Bytes of the keys and values that iterators have returned.
+    pub bytes_scanned: u64,
 }
 
 /// Returns the work that `read` causes on this thread.
@@ -41,6 +43,7 @@ pub fn effort_of<T>(read: impl FnOnce() -> T) -> Effort {
         removed_rows: counter("internal_delete_skipped_count"),
         values_apart: counter("blob_read_count"),
         bytes_got,
+        bytes_scanned: counter("iter_read_bytes"),
     }
 }
 

@@ -33,7 +33,8 @@ impl<E: Engine> StateMachine<E> {
         mut applied: AppliedState,
     ) -> Result<AppliedState, Fatal> {
         while applied.deleting {
-            let (batch, after) = deletions::step(self.store.whole(), applied, self.at_once)?;
+            let (batch, after) =
+                deletions::step(self.store.whole(), applied, self.at_once, self.writes_index())?;
             self.store.write(batch, None, false)?;
             applied = after;
         }

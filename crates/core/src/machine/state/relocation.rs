@@ -3,7 +3,7 @@
 //! A large record is stored only in its change, and its row in `current` is a pointer (see
 //! [`large_values`]). Before the change is dropped, the record needs a row of its own.
 
-use super::StateMachine;
+use super::{StateMachine, conversion::CONVERTED_PER_BATCH};
 use crate::{
     error::Fatal,
     machine::{
@@ -95,12 +95,13 @@ impl<E: Engine> StateMachine<E> {
         Ok(!self.is_relocated())
     }
 
-    /// Like [`StateMachine::relocate`], with an amount that keeps up with the bytes written. Call it
-    /// between batches.
+    /// Like [`StateMachine::relocate`], with an amount that keeps up with the bytes written. Also
+    /// takes a small step of a [conversion](StateMachine::convert). Call it between batches.
     ///
     /// # Errors
     /// As [`StateMachine::apply`].
     pub fn relocate_for_written(&mut self) -> Result<(), Fatal> {
+        self.convert(CONVERTED_PER_BATCH)?;
         if self.is_relocated() {
             self.relocation.written = 0;
         } else if self.relocation.written >= STEP_BYTES {

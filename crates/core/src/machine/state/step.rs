@@ -80,9 +80,11 @@ pub(super) struct Step<'a, E> {
 
 impl<'a, E: Engine> Step<'a, E> {
     pub fn new(machine: &'a StateMachine<E>, ahead: &'a Prefetched<'a, E>) -> Self {
+        let mut writes = Writes::remembering(ahead, machine.applied);
+        writes.notes_creation = machine.writes_index();
         Self {
             machine,
-            writes: Writes::remembering(ahead, machine.applied),
+            writes,
             position: machine.position(),
             members: None,
             alarms: None,

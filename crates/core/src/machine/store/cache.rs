@@ -4,18 +4,19 @@
 //! to be used again. A lookup in RocksDB costs more than everything else in applying a put except
 //! the write itself, and more than everything else in reading a key except the response.
 
-use std::sync::Arc;
+use std::{cmp::Reverse, sync::Arc};
 
 use bytes::Bytes;
 
 use super::{
     cache_shards::CacheShards,
+    key_index::{self, IndexedReader},
     large_values::{self, Pointer, ValueResolver},
     seqlock::OptimisticRead,
 };
 use crate::{
     error::Fatal,
-    machine::writes::Remembers,
+    machine::{lookups::Lookups, writes::Remembers},
     proto::KeyRecord,
     storage::{Batch, BatchOp, Engine, Family, KeyBounds, Pair, Reader, Values},
 };
@@ -32,40 +33,42 @@ const MAX_AHEAD_BYTES: usize = 1 << 20;
 /// Clones share one cache.
 #[derive(Debug, Clone)]
 pub(in crate::machine) struct RecordCache<E> {
-    engine: ValueResolver<E>,
+    engine: IndexedReader<E>,
     records: Arc<CacheShards>,
 }
 
 impl<E: Engine> RecordCache<E> {
     /// Creates an empty cache.
     pub fn new(engine: E) -> Self {
-        Self { engine: ValueResolver(engine), records: Arc::new(CacheShards::new()) }
+        Self { engine: IndexedReader::new(engine), records: Arc::new(CacheShards::new()) }
     }
 
     /// Creates an empty cache with at most `shard_bytes` in each shard.
     #[cfg(test)]
     pub fn with(engine: E, shard_bytes: usize) -> Self {
-        Self { engine: ValueResolver(engine), records: Arc::new(CacheShards::with(shard_bytes)) }
+        Self {
+            engine: IndexedReader::new(engine),
+            records: Arc::new(CacheShards::with(shard_bytes)),
+        }
     }
 
     pub fn engine(&self) -> &E {
-        &self.engine.0
+        &self.engine.whole.0
     }
 
     /// Returns a reader of the database that resolves pointers to whole records.
     pub fn whole(&self) -> &ValueResolver<E> {
+        &self.engine.whole
+    }
+
+    /// Returns a reader of the database that also uses the key index.
+    pub fn reader(&self) -> &IndexedReader<E> {
         &self.engine
     }
 
     /// Returns whether a lookup of a key's record is likely to wait for the disk.
     pub fn look_up_waits(&self, key: &[u8]) -> bool {
         self.engine().look_ups_wait() && !self.records.knows(key)
-    }
-
-    /// Returns the newest record of a key with an empty value, if the metadata is cached. It may be
-    /// that of a batch that is not written yet.
-    pub fn numbers(&self, key: &[u8]) -> Option<KeyRecord> {
-        self.records.numbers(key)
     }
 
     /// Writes a batch like [`Engine::write`], and updates the cache. Nobody else may write to the
@@ -96,51 +99,52 @@ impl<E: Engine> RecordCache<E> {
         self.engine().write(batch, sync)
     }
 
-    /// Prefetches the uncached records that the next apply batch will read. If the records are
-    /// large, it stops early, and the remaining ones are read when they are needed. For keys in
-    /// `counted`, the metadata is enough if they changed at revision `since` or later.
-    pub fn look_up<'a>(
+    /// Prefetches the uncached records that the next apply batch will read, in a store that is
+    /// compacted at this revision. If the records are large, it stops early, and the remaining ones
+    /// are read when they are needed.
+    pub fn look_up(
         &self,
-        keys: impl Iterator<Item = &'a Bytes>,
-        counted: impl Iterator<Item = &'a Bytes>,
-        since: u64,
+        lookups: Lookups<'_>,
+        compacted: u64,
     ) -> Result<Prefetched<'_, E>, Fatal> {
-        let mut unknown: Vec<(&Bytes, bool)> =
-            self.records.unknown(keys).into_iter().map(|key| (key, false)).collect();
-        let mut numbers = Vec::new();
-        for (key, record) in self.records.unknown_values(counted) {
-            match record.filter(|record| record.mod_revision >= since) {
-                Some(record) => numbers.push((key.clone(), record)),
-                None => unknown.push((key, true)),
-            }
-        }
-        unknown.sort_unstable();
-        // If a key is in both lists, the whole record is needed.
-        unknown.dedup_by_key(|(key, _)| *key);
-        let (mut looked_up, mut bytes) = (Vec::with_capacity(unknown.len()), 0);
-        for unknown in unknown.chunks(KEYS_AT_ONCE) {
-            if bytes > MAX_AHEAD_BYTES {
-                break;
-            }
-            let keys: Vec<Bytes> = unknown.iter().map(|(key, _)| (*key).clone()).collect();
-            let rows = self.engine().get_many(Family::Current, &keys)?;
-            let (mut whole, mut records) = (Vec::new(), Vec::new());
-            for ((key, row), (_, is_counted)) in keys.into_iter().zip(rows).zip(unknown) {
-                let pointer = row.as_deref().filter(|_| *is_counted).and_then(Pointer::read);
-                match pointer.filter(|pointer| pointer.numbers.mod_revision >= since) {
-                    Some(pointer) => numbers.push((key, pointer.numbers)),
-                    None => {
-                        whole.push(key);
-                        records.push(row);
-                    }
+        let mut ahead = Prefetched {
+            store: self,
+            needs_previous: lookups.needs_previous,
+            looked_up: Vec::new(),
+            bytes: 0,
+            numbers: Vec::new(),
+        };
+        // 1. Ask the caches. Each key comes with the revision from which on its metadata is enough.
+        let mut whole = self.records.unknown(lookups.whole.into_iter());
+        whole.sort_unstable();
+        let mut unknown = Vec::new();
+        let mut compacted_keys = Vec::new();
+        for (keys, since) in [(lookups.replaced, compacted), (lookups.metadata, 0)] {
+            for (key, metadata) in self.records.unknown_values(keys.into_iter()) {
+                match metadata {
+                    _ if whole.binary_search(&key).is_ok() => {}
+                    Some(record) if record.mod_revision < since => compacted_keys.push(key),
+                    Some(record) => ahead.numbers.push((key.clone(), record)),
+                    None => unknown.push((key, Reverse(since))),
                 }
             }
-            self.engine.follow_all(&whole, &mut records)?;
-            bytes += records.iter().flatten().map(Bytes::len).sum::<usize>();
-            looked_up.extend(whole.into_iter().zip(records));
         }
-        numbers.sort_unstable_by(|(one, _), (other, _)| one.cmp(other));
-        Ok(Prefetched { store: self, looked_up, numbers })
+        // 2. Read the missing metadata. Of a key that is listed twice, the later revision counts.
+        unknown.sort_unstable();
+        unknown.dedup_by_key(|(key, _)| *key);
+        for chunk in unknown.chunks(KEYS_AT_ONCE) {
+            compacted_keys.extend(ahead.read_metadata(chunk)?);
+        }
+        // 3. Read the missing values.
+        whole.append(&mut compacted_keys);
+        whole.sort_unstable();
+        whole.dedup();
+        for chunk in whole.chunks(KEYS_AT_ONCE) {
+            ahead.read_records(chunk)?;
+        }
+        ahead.looked_up.sort_unstable_by(|(one, _), (other, _)| one.cmp(other));
+        ahead.numbers.sort_unstable_by(|(one, _), (other, _)| one.cmp(other));
+        Ok(ahead)
     }
 
     /// Returns a reader of the database for use inside
@@ -154,17 +158,80 @@ impl<E: Engine> RecordCache<E> {
 #[derive(Debug)]
 pub(in crate::machine) struct Prefetched<'a, E> {
     store: &'a RecordCache<E>,
+    /// Whether the changes of the batch must come with the previous states of their keys.
+    needs_previous: bool,
     /// Prefetched records by key, ascending; `None` for a key without a record. They are not in the
     /// cache yet, because the batch is about to replace most of them.
     looked_up: Vec<(Bytes, Option<Bytes>)>,
+    /// Bytes of the records in `looked_up`.
+    bytes: usize,
     /// Records without their values by key, ascending.
     numbers: Vec<(Bytes, KeyRecord)>,
 }
 
 impl<E: Engine> Remembers for Prefetched<'_, E> {
     fn numbers(&self, key: &[u8]) -> Option<KeyRecord> {
+        self.metadata(key).filter(|_| !self.needs_previous).cloned()
+    }
+}
+
+impl<E: Engine> Prefetched<'_, E> {
+    /// Prefetches the metadata of ascending keys. Returns those that were last changed before their
+    /// revisions.
+    fn read_metadata<'k>(
+        &mut self,
+        wanted: &[(&'k Bytes, Reverse<u64>)],
+    ) -> Result<Vec<&'k Bytes>, Fatal> {
+        let mut older = Vec::new();
+        if self.bytes > MAX_AHEAD_BYTES {
+            return Ok(older);
+        }
+        let keys: Vec<Bytes> = wanted.iter().map(|(key, _)| (*key).clone()).collect();
+        let rows = self.store.engine.get_many_stored(&keys)?;
+        for (&(key, Reverse(since)), row) in wanted.iter().zip(rows) {
+            if !row.as_deref().is_some_and(large_values::is_pointer) {
+                self.add_record(key.clone(), row);
+                continue;
+            }
+            match row.as_deref().and_then(Pointer::read) {
+                Some(Pointer { numbers, .. }) if numbers.mod_revision >= since => {
+                    self.numbers.push((key.clone(), numbers));
+                }
+                _ => older.push(key),
+            }
+        }
+        Ok(older)
+    }
+
+    /// Prefetches the records of ascending keys.
+    fn read_records(&mut self, keys: &[&Bytes]) -> Result<(), Fatal> {
+        if self.bytes <= MAX_AHEAD_BYTES {
+            let keys: Vec<Bytes> = keys.iter().copied().cloned().collect();
+            let records = self.store.engine.get_many(Family::Current, &keys)?;
+            for (key, record) in keys.into_iter().zip(records) {
+                self.add_record(key, record);
+            }
+        }
+        Ok(())
+    }
+
+    fn add_record(&mut self, key: Bytes, record: Option<Bytes>) {
+        self.bytes += record.as_ref().map_or(0, Bytes::len);
+        self.looked_up.push((key, record));
+    }
+
+    /// Returns the record of a key, `Some(None)` for a key without one, or `None` if it is neither
+    /// prefetched nor cached.
+    fn record(&self, key: &[u8]) -> Option<Option<Bytes>> {
+        match self.looked_up.binary_search_by(|(known, _)| known[..].cmp(key)) {
+            Ok(place) => Some(self.looked_up[place].1.clone()),
+            Err(_) => self.store.records.get(key),
+        }
+    }
+
+    fn metadata(&self, key: &[u8]) -> Option<&KeyRecord> {
         let place = self.numbers.binary_search_by(|(known, _)| known[..].cmp(key)).ok()?;
-        Some(self.numbers[place].1.clone())
+        Some(&self.numbers[place].1)
     }
 }
 
@@ -194,14 +261,19 @@ impl<E> Prefetched<'_, E> {
 
 impl<E: Engine> Reader for Prefetched<'_, E> {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, Fatal> {
-        let RecordCache { engine, records } = self.store;
-        if family != Family::Current {
-            return engine.get(family, key);
-        }
-        if let Ok(place) = self.looked_up.binary_search_by(|(known, _)| known[..].cmp(key)) {
-            return Ok(self.looked_up[place].1.clone());
-        }
-        records.get(key).map_or_else(|| engine.get(family, key), Ok)
+        let known = if family == Family::Current { self.record(key) } else { None };
+        known.map_or_else(|| self.store.engine.get(family, key), Ok)
+    }
+
+    fn get_stored(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, Fatal> {
+        let known = match family {
+            Family::Current => match self.metadata(key) {
+                Some(metadata) => Some(Some(key_index::row_of_metadata(metadata))),
+                None => self.record(key),
+            },
+            _ => None,
+        };
+        known.map_or_else(|| self.store.engine.get_stored(family, key), Ok)
     }
 
     fn scan(
@@ -227,6 +299,10 @@ impl<E: Engine> Reader for Prefetched<'_, E> {
 
     fn count(&self, family: Family, range: KeyBounds) -> Result<u64, Fatal> {
         self.store.engine.count(family, range)
+    }
+
+    fn has_key_index(&self) -> bool {
+        self.store.engine.has_key_index()
     }
 }
 
@@ -280,7 +356,7 @@ impl<E: Engine> Reader for AsOf<'_, E> {
 
 #[cfg(test)]
 mod tests {
-    use std::{iter, sync::Arc, thread};
+    use std::{sync::Arc, thread};
 
     use proptest::{collection::vec, prelude::*};
 
@@ -292,6 +368,10 @@ mod tests {
 
     fn any_key() -> impl Strategy<Value = Bytes> {
         vec(0..8_u8, 1..2).prop_map(Bytes::from)
+    }
+
+    fn whole(keys: &[Bytes]) -> Lookups<'_> {
+        Lookups { whole: keys.iter().collect(), ..Lookups::default() }
     }
 
     fn any_op() -> impl Strategy<Value = BatchOp> {
@@ -330,7 +410,7 @@ mod tests {
                         let stored = recent.engine.get(family, &[key]).unwrap();
                         let read = epoch.read(|it| recent.as_of(it).get(family, &[key]).unwrap());
                         prop_assert_eq!(read.as_ref(), Some(&stored));
-                        let ahead = recent.look_up(iter::empty(), iter::empty(), 0).unwrap();
+                        let ahead = recent.look_up(whole(&[]), 0).unwrap();
                         prop_assert_eq!(ahead.get(family, &[key]).unwrap(), stored);
                     }
                 }
@@ -352,7 +432,7 @@ mod tests {
             engine.write(Batch { ops: before }, false).unwrap();
             let mut recent = RecordCache::with(engine, shard_bytes);
             for (keys, ops) in batches {
-                let ahead = recent.look_up(keys.iter(), iter::empty(), 0).unwrap();
+                let ahead = recent.look_up(whole(&keys), 0).unwrap();
                 for key in 0..8_u8 {
                     let read = ahead.get(Family::Current, &[key]).unwrap();
                     prop_assert_eq!(read, recent.engine.get(Family::Current, &[key]).unwrap());
@@ -368,7 +448,7 @@ mod tests {
     fn prefetched_keys_are_cached_unless_the_batch_writes_them() {
         let mut recent = RecordCache::with(MemoryEngine::new(), 1_000);
         let keys = ["a", "b", "c", "d"].map(Bytes::from);
-        let ahead = recent.look_up(keys.iter(), iter::empty(), 0).unwrap();
+        let ahead = recent.look_up(whole(&keys), 0).unwrap();
         let mut batch = Batch::default();
         batch.put(Family::Current, "b", "1");
         batch.delete(Family::Current, "d");
@@ -386,8 +466,7 @@ mod tests {
         batch.put(Family::Current, "a", "1");
         engine.write(batch, false).unwrap();
         let recent = RecordCache::with(engine.clone(), 1_000);
-        let ahead =
-            recent.look_up(["b".into(), "a".into(), "b".into()].iter(), iter::empty(), 0).unwrap();
+        let ahead = recent.look_up(whole(&["b".into(), "a".into(), "b".into()]), 0).unwrap();
         let mut behind = Batch::default();
         behind.put(Family::Current, "a", "2");
         behind.put(Family::Current, "b", "2");
@@ -407,7 +486,7 @@ mod tests {
         behind.put(Family::Current, "a", "2");
         behind.put(Family::Current, "b", "2");
         engine.write(behind, false).unwrap();
-        let ahead = recent.look_up(["b".into(), "a".into()].iter(), iter::empty(), 0).unwrap();
+        let ahead = recent.look_up(whole(&["b".into(), "a".into()]), 0).unwrap();
         assert_eq!(ahead.get(Family::Current, b"a").unwrap(), Some("1".into()));
         assert_eq!(ahead.get(Family::Current, b"b").unwrap(), Some("2".into()));
     }
@@ -474,7 +553,7 @@ mod tests {
             let mut own = recent.clone();
             for revision in 2..5_000_u64 {
                 for key in KEYS {
-                    let ahead = own.look_up(iter::empty(), iter::empty(), 0).unwrap();
+                    let ahead = own.look_up(whole(&[]), 0).unwrap();
                     let before = ahead.get(Family::Current, key).unwrap();
                     assert_eq!(before.unwrap(), record_of(revision - 1));
                 }

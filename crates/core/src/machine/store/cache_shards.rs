@@ -175,13 +175,6 @@ impl CacheShards {
         Some(shard.known.get(&hash)?.of(key)?.map(Bytes::copy_from_slice))
     }
 
-    /// Returns the record of a key with an empty value, if the metadata is cached.
-    pub fn numbers(&self, key: &[u8]) -> Option<KeyRecord> {
-        let (hash, shard) = self.place(key);
-        let check = self.checker.hash_one(key);
-        shard.lock().numbers.get(hash, check)
-    }
-
     /// Caches the record of a key; `None` for a key without one.
     pub fn remember(&self, key: &[u8], record: Option<&[u8]>) {
         self.remember_if(key, record, || true);

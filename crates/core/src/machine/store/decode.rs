@@ -39,7 +39,7 @@ impl Record for KeyRecord {
 
 impl Record for Tombstone {
     fn is_possible(&self) -> bool {
-        are_possible(&[self.revision, self.changes])
+        are_possible(&[self.revision, self.changes, self.create_revision, self.version])
     }
 }
 

@@ -3,7 +3,7 @@
 use crate::{
     error::Fatal,
     storage::{Batch, Family, Reader, keys},
-    version::{self, APART, AUTH, POINTERS, PROTOCOL, STEPS},
+    version::{self, APART, AUTH, KEY_INDEX, POINTERS, PROTOCOL, STEPS},
 };
 
 /// First format in which changes reference the previous state of their key instead of copying it.
@@ -17,6 +17,9 @@ const STEPPED: u32 = 4;
 
 /// First format with users and roles.
 pub(in crate::machine) const WITH_AUTH: u32 = 5;
+
+/// First format with a key index.
+pub(in crate::machine) const INDEXED: u32 = 6;
 
 /// Returns the format version that a state database has stored, if any.
 ///
@@ -39,7 +42,8 @@ pub(in crate::machine) const fn since(protocol: u32) -> u32 {
         APART..POINTERS => APART_FORMAT,
         POINTERS..STEPS => POINTED,
         STEPS..AUTH => STEPPED,
-        AUTH.. => WITH_AUTH,
+        AUTH..KEY_INDEX => WITH_AUTH,
+        KEY_INDEX.. => INDEXED,
     }
 }
 
@@ -51,7 +55,8 @@ pub(in crate::machine) const fn protocol_of(format: u32) -> u32 {
         APART_FORMAT => APART,
         POINTED => POINTERS,
         STEPPED => STEPS,
-        WITH_AUTH.. => AUTH,
+        WITH_AUTH => AUTH,
+        INDEXED.. => KEY_INDEX,
     }
 }
 

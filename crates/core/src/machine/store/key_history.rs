@@ -12,12 +12,13 @@ use prost::Message as _;
 use super::{
     at_revision::{self, ChangePosition},
     decode,
+    keys_at_revision::{self, Last},
     read_view::ReadView,
 };
 use crate::{
     error::Fatal,
     machine::{ChangesPage, RevisionChanges, stop::Stopped},
-    proto::{Change, KeyRecord, Refused, Tombstone},
+    proto::{Change, Refused},
     storage::{Family, Reader, keys},
 };
 
@@ -66,11 +67,14 @@ pub(in crate::machine) fn changes_of<R: Reader>(
 /// Returns the position of the newest change of a key, or `None` if that is a deletion that is
 /// compacted away.
 fn newest(reader: &impl Reader, key: &[u8]) -> Result<Option<ChangePosition>, Fatal> {
-    if let Some(record) = decode::read::<KeyRecord>(reader, Family::Current, key)? {
-        return Ok(Some((record.mod_revision, record.sub)));
-    }
-    let tombstone = decode::read::<Tombstone>(reader, Family::Deleted, key)?;
-    Ok(tombstone.map(|tombstone| (tombstone.revision, tombstone.sub)))
+    Ok(match Last::of(reader, key)? {
+        Some(Last::Living(row)) => {
+            let record = keys_at_revision::numbers(key, row)?;
+            Some((record.mod_revision, record.sub))
+        }
+        Some(Last::Deleted(tombstone)) => Some((tombstone.revision, tombstone.sub)),
+        None => None,
+    })
 }
 
 /// Returns the changes of a key at the last compacted revision, by a scan of all changes at that

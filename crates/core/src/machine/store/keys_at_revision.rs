@@ -1,23 +1,27 @@
-//! Keys of a range at a past revision, and their number, without reading large values.
+//! Keys of a range at a past revision, and their number, without reading values.
 //!
 //! Most keys have not changed since that revision. Their newest record tells so without its value,
 //! which may be large and stored elsewhere. So the value is read only if it is needed.
 
-use std::{cmp::Ordering, iter, ops::Bound};
+use std::{
+    cmp::Ordering,
+    iter,
+    ops::{Bound, ControlFlow},
+};
 
 use bytes::Bytes;
 
-use super::{at_revision, decode, large_values::without_value};
+use super::{at_revision, decode, key_index, kv_ref::PairRef, large_values::without_value};
 use crate::{
     error::Fatal,
     proto::{KeyRecord, Tombstone},
-    storage::{Family, KeyBounds, Reader, Values},
+    storage::{Family, KeyBounds, Reader, Values, try_visit},
 };
 
 /// Newest state of a key.
 #[derive(Debug)]
 pub(in crate::machine) enum Last {
-    /// The key exists. Holds its row of `current`.
+    /// The key exists. Holds its row of `current` or of the key index.
     Living(Bytes),
     Deleted(Tombstone),
 }
@@ -28,7 +32,15 @@ impl Last {
         if let Some(row) = reader.get_stored(Family::Current, key)? {
             return Ok(Some(Self::Living(row)));
         }
-        Ok(decode::read(reader, Family::Deleted, key)?.map(Self::Deleted))
+        Ok(key_index::tombstone(reader, key)?.map(Self::Deleted))
+    }
+
+    /// Decodes a row of `deleted`: an index row or a tombstone.
+    fn in_deleted(key: &[u8], row: Bytes) -> Result<Self, Fatal> {
+        if key_index::is_row(&row) {
+            return Ok(Self::Living(row));
+        }
+        decode::decode(Family::Deleted, key, row).map(Self::Deleted)
     }
 
     /// Returns the state of the key at a revision that is not compacted away.
@@ -58,7 +70,7 @@ impl Last {
 /// State of a key at a past revision.
 #[derive(Debug)]
 pub(in crate::machine) enum State {
-    /// The key has not changed since. Holds its row of `current`.
+    /// The key has not changed since. Holds its row of `current` or of the key index.
     Unchanged(Bytes),
     /// Record from the history, with its value.
     Former(KeyRecord),
@@ -103,7 +115,12 @@ pub(super) fn known_seeking<R: Reader>(
     target: impl Fn() -> Option<Bytes>,
 ) -> impl Iterator<Item = Result<(Bytes, Last), Fatal>> {
     let upper = range.1.clone();
-    let mut living = reader.scan_stored(Family::Current, range.clone(), values).peekable();
+    let living = if values == Values::Left && reader.has_key_index() {
+        Box::new(iter::empty())
+    } else {
+        reader.scan_stored(Family::Current, range.clone(), values)
+    };
+    let mut living = living.peekable();
     let mut deleted = reader.scan(Family::Deleted, range).peekable();
     iter::from_fn(move || {
         if let Some(target) = target() {
@@ -120,12 +137,16 @@ pub(super) fn known_seeking<R: Reader>(
             (_, Some(Err(_))) | (None, Some(_)) => Ordering::Greater,
             (Some(Ok((living, _))), Some(Ok((deleted, _)))) => living.cmp(deleted),
         };
+        if order.is_eq() {
+            // The index row of this key tells nothing more.
+            deleted.next();
+        }
         if order.is_le() {
             return Some(living.next()?.map(|(key, row)| (key, Last::Living(row))));
         }
         let found = deleted.next()?.and_then(|(key, row)| {
-            let tombstone = decode::decode(Family::Deleted, &key, row)?;
-            Ok((key, Last::Deleted(tombstone)))
+            let last = Last::in_deleted(&key, row)?;
+            Ok((key, last))
         });
         Some(found)
     })
@@ -164,25 +185,48 @@ pub(in crate::machine) fn count(
     revision: u64,
 ) -> Result<u64, Fatal> {
     let mut count = 0;
-    for found in known(reader, range, Values::Left) {
-        let (key, last) = found?;
-        count += u64::from(existed(reader, &key, last, revision)?);
+    if !reader.has_key_index() {
+        for found in known(reader, range, Values::Left) {
+            let (key, last) = found?;
+            count += u64::from(existed(reader, &key, last, revision)?);
+        }
+        return Ok(count);
     }
+    try_visit(
+        |show| reader.visit(Family::Deleted, range, show),
+        |key, row| {
+            // Most keys are older than the revision, and their rows need no copy.
+            let living = without_value(row).map(|record| PairRef::stored(key, record));
+            let is_counted = match living.transpose()? {
+                Some(pair) if pair.create_revision <= revision => true,
+                _ => {
+                    let last = Last::in_deleted(key, Bytes::copy_from_slice(row))?;
+                    existed(reader, key, last, revision)?
+                }
+            };
+            count += u64::from(is_counted);
+            Ok(ControlFlow::Continue(()))
+        },
+    )?;
     Ok(count)
 }
 
-/// Returns whether a key existed at a revision.
+/// Returns whether a key existed at a revision. Reads the history only if the key was created again
+/// since then, or if its tombstone is of a format before 6.
 fn existed(reader: &impl Reader, key: &[u8], last: Last, revision: u64) -> Result<bool, Fatal> {
-    if let Last::Living(row) = &last {
-        let record = numbers(key, row.clone())?;
-        if record.create_revision <= revision {
-            return Ok(true);
+    // Every earlier deletion since the last compaction has made the change count exceed the number
+    // of changes since the last creation.
+    let (created, was_deleted_before) = match &last {
+        Last::Living(row) => {
+            let record = numbers(key, row.clone())?;
+            (record.create_revision, record.changes != record.version)
         }
-        // Every deletion since the last compaction would have made the change count exceed the
-        // version. Without one, the key did not exist before its creation.
-        if record.changes == record.version {
-            return Ok(false);
+        Last::Deleted(tombstone) if tombstone.revision <= revision || tombstone.version == 0 => {
+            return Ok(last.at(reader, key, revision)?.is_some());
         }
-    }
-    Ok(last.at(reader, key, revision)?.is_some())
+        Last::Deleted(tombstone) => {
+            (tombstone.create_revision, tombstone.changes != tombstone.version + 1)
+        }
+    };
+    Ok(created <= revision || was_deleted_before && last.at(reader, key, revision)?.is_some())
 }

@@ -1,7 +1,7 @@
 //! Storage of large records in one place only.
 //!
 //! A put writes the record of its key twice: to `current` and, with the change, to `changes`. For a
-//! large record, the row in `current` is only a pointer to the change, and an index entry in `meta`
+//! large record, the row in `current` is only a pointer to the change, and a note in `meta`
 //! lists the pointer. Compacted changes are dropped some day. Before that, records that are still
 //! the newest of their keys are copied back into `current`.
 //!
@@ -23,7 +23,7 @@ use super::{
 use crate::{
     error::Fatal,
     proto::KeyRecord,
-    storage::{Batch, BatchOp, Family, KeyBounds, Pair, Reader, Show, Values, keys, try_visit},
+    storage::{Batch, BatchOp, Family, KeyBounds, Pair, Reader, Show, keys, try_visit},
 };
 
 /// Minimum bytes of a record that is stored only in its change. For smaller ones, the second lookup
@@ -34,15 +34,11 @@ pub const POINTED_BYTES: usize = 4 << 10;
 /// record without its value.
 const POINTER: u8 = 0;
 
-/// First bytes of a pointer to a record that lies in a blob of `current` itself: a pointer with the
-/// length 0. Such pointers exist only in memory.
-const BLOB_POINTER: [u8; 2] = [POINTER, 0];
-
-/// Number of index entries that are processed together, so that the disk has several lookups to do
+/// Number of notes that are processed together, so that the disk has several lookups to do
 /// at a time.
 const NOTES_AT_ONCE: usize = 64;
 
-/// Cost of processing an index entry, counted as bytes copied. It is less than the size of the
+/// Cost of processing a note, counted as bytes copied. It is less than the size of the
 /// record that was written together with the entry.
 const NOTE_BYTES: usize = 2 << 10;
 
@@ -168,7 +164,7 @@ impl<R: Reader> ValueResolver<R> {
         Ok(())
     }
 
-    /// Returns the pointers that the index entries in `notes` list, by the position of the change.
+    /// Returns the pointers that the `notes` list, by the position of the change.
     /// Keys that have changed since are missing.
     fn pointers(&self, notes: &[Pair]) -> Result<BTreeMap<ValuePosition, Bytes>, Fatal> {
         let mut keys: Vec<Bytes> = notes.iter().map(|(_, key)| key.clone()).collect();
@@ -223,33 +219,6 @@ impl<R: Reader + Sync> Reader for ValueResolver<R> {
         )
     }
 
-    fn get_stored(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, Fatal> {
-        self.0.get(family, key)
-    }
-
-    fn scan_stored(
-        &self,
-        family: Family,
-        range: KeyBounds,
-        _values: Values,
-    ) -> Box<dyn Iterator<Item = Result<Pair, Fatal>> + Send + '_> {
-        self.0.scan(family, range)
-    }
-
-    fn visit_stored(
-        &self,
-        family: Family,
-        range: KeyBounds,
-        _values: Values,
-        show: Show<'_>,
-    ) -> Result<(), Fatal> {
-        self.0.visit(family, range, show)
-    }
-
-    fn resolve(&self, family: Family, key: &[u8], row: Bytes) -> Result<Bytes, Fatal> {
-        if family == Family::Current { self.follow(key, row) } else { Ok(row) }
-    }
-
     fn count(&self, family: Family, range: KeyBounds) -> Result<u64, Fatal> {
         self.0.count(family, range)
     }
@@ -279,16 +248,6 @@ pub(in crate::machine) fn without_value(row: &[u8]) -> Option<&[u8]> {
 /// Returns whether a row of `current` is a pointer.
 pub(in crate::machine) fn is_pointer(row: &[u8]) -> bool {
     row.first() == Some(&POINTER)
-}
-
-/// Returns the row that stands for a record in a blob, given the record without its value.
-pub(super) fn blob_pointer(numbers: &KeyRecord) -> Bytes {
-    [&BLOB_POINTER[..], &numbers.encode_to_vec()].concat().into()
-}
-
-/// Returns whether [`blob_pointer`] has made a row.
-pub(super) fn is_blob_pointer(row: &[u8]) -> bool {
-    row.starts_with(&BLOB_POINTER)
 }
 
 impl Pointer {

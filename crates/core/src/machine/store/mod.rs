@@ -1,4 +1,4 @@
-//! Keys as they are stored: caches, encoding, large values, and reads at any revision.
+//! Keys as they are stored: caches, encoding, large values, the key index, and reads at any revision.
 
 pub mod at_revision;
 pub mod cache;
@@ -8,6 +8,7 @@ pub mod encode;
 pub mod format;
 pub mod history;
 pub mod key_history;
+pub mod key_index;
 pub mod keys_at_revision;
 pub mod kv_ref;
 pub mod large_values;
@@ -15,4 +16,3 @@ pub mod metadata_cache;
 pub mod page_counts;
 pub mod read_view;
 pub mod seqlock;
-pub mod snapshot_reader;

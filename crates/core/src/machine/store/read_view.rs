@@ -101,14 +101,14 @@ pub(in crate::machine) struct RevisionReader<'a, R> {
     reader: &'a R,
     /// The revision, if it differs from that of the newest records.
     past: Option<u64>,
-    /// Whether [`RevisionReader::visit`] reads blobs before it knows that they are wanted.
+    /// Whether [`RevisionReader::visit`] reads values before it knows that they are wanted.
     values: Values,
 }
 
 type Records<'a> = Box<dyn Iterator<Item = Result<(Bytes, KeyRecord), Fatal>> + 'a>;
 
 impl<'a, R: Reader> RevisionReader<'a, R> {
-    /// Sets whether visits read blobs before they know that they are wanted. By default they do.
+    /// Sets whether visits read values before they know that they are wanted. By default they do.
     pub fn with_values(self, values: Values) -> Self {
         Self { values, ..self }
     }

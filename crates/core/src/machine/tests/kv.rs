@@ -63,7 +63,10 @@ fn recreating_a_key_resets_its_version_but_not_its_change_count() {
     let ops = vec![put(b"a", b"1"), put(b"a", b"2"), delete(b"a")];
     assert_eq!(apply(&mut machine, ops), [Is::Revision(2), Is::Revision(3), Is::Revision(4)]);
     assert_eq!(get(&machine, b"a"), None);
-    assert_eq!(tombstone(&machine, b"a"), Some(Tombstone { revision: 4, sub: 0, changes: 3 }));
+    assert_eq!(
+        tombstone(&machine, b"a"),
+        Some(Tombstone { revision: 4, sub: 0, changes: 3, ..Tombstone::default() })
+    );
 
     apply_one(&mut machine, put(b"a", b"3"));
     let record = get(&machine, b"a").unwrap();

@@ -5,6 +5,7 @@ mod backup;
 mod deletions;
 mod forgetting;
 mod key_history;
+mod key_index;
 mod kv;
 mod members;
 mod pointers;

@@ -425,7 +425,7 @@ fn out_of_range_numbers_are_reported_as_damage() {
     ] {
         assert_eq!(with_record(Family::Current, b"a", &record), [true, false, false]);
     }
-    let tombstone = Tombstone { revision: 2, sub: 0, changes: u64::MAX };
+    let tombstone = Tombstone { revision: 2, sub: 0, changes: u64::MAX, ..Tombstone::default() };
     assert_eq!(with_record(Family::Deleted, b"b", &tombstone), [true, true, false]);
     let lease = LeaseRecord { id: 7, ttl_s: -1, remaining_s: 1, renewal: 3 };
     assert_eq!(with_record(Family::Leases, &keys::lease(7), &lease), [true, false, false]);

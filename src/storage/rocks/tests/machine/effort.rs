@@ -3,16 +3,22 @@
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
+use raft::eraftpb::EntryType;
 use tempfile::TempDir;
 
-use super::support::{delete, founding, pointers::apply, put};
+use super::support::{
+    self, delete, founding,
+    pointers::{apply, upgrade},
+    put,
+};
 use crate::{
-    machine::{EncodedRange, POINTED_BYTES, StateMachine, View},
+    machine::{EncodedRange, POINTED_BYTES, StateMachine, View, command},
     proto::{
-        Compact,
+        Compact, GrantLease,
         command::Op,
         etcdserverpb::{
-            RangeRequest, RequestOp, TxnRequest,
+            Compare, PutRequest, RangeRequest, RequestOp, TxnRequest,
+            compare::{CompareResult, CompareTarget},
             range_request::{SortOrder, SortTarget},
             request_op::Request,
         },
@@ -21,12 +27,16 @@ use crate::{
         Budget, Kind, RocksEngine,
         tests::effort::{Effort, effort_of},
     },
+    version::KEY_INDEX,
 };
 
 fn machine(dir: &TempDir) -> StateMachine<RocksEngine> {
     let engine = RocksEngine::open(dir.path(), Kind::State, &Budget::new(4 << 20)).unwrap();
     StateMachine::bootstrap(&engine, &founding()).unwrap();
-    StateMachine::open(engine).unwrap()
+    let mut machine = StateMachine::open(engine).unwrap();
+    upgrade(&mut machine);
+    assert!(!machine.convert(usize::MAX).unwrap());
+    machine
 }
 
 fn key(number: u32) -> Bytes {
@@ -101,14 +111,126 @@ fn range_requests_after_a_compaction_read_only_the_blobs_that_they_return() {
     }
 }
 
+/// Number of keys in [`with_leased_values`].
+const LEASED_KEYS: u32 = 20;
+
+/// Runs a check on stores whose keys have leases and values of several sizes, before and after the
+/// history is compacted. The check also gets the size of a value.
+fn with_leased_values(check: impl Fn(&mut StateMachine<RocksEngine>, u64)) {
+    let cases = [(256, false), (2_048, false), (2_048, true), (15_000, false), (15_000, true)];
+    for (bytes, is_compacted) in cases {
+        let dir = TempDir::new().unwrap();
+        let mut machine = machine(&dir);
+        let lease = i64::MAX;
+        apply(&mut machine, vec![Op::GrantLease(GrantLease { id: lease, ttl_s: 60 })]);
+        let value = Bytes::from(vec![7; bytes]);
+        let put_leased = |number| {
+            let put = PutRequest {
+                key: key(number),
+                value: value.clone(),
+                lease,
+                ..PutRequest::default()
+            };
+            Op::PutRequest(put)
+        };
+        apply(&mut machine, (0..LEASED_KEYS).map(put_leased).collect());
+        apply(&mut machine, vec![put(b"another", b"")]);
+        if is_compacted {
+            let revision = machine.revision();
+            apply(&mut machine, vec![Op::Compact(Compact { revision })]);
+            assert!(!machine.relocate(usize::MAX).unwrap());
+        }
+        machine.flush().unwrap();
+        check(&mut restarted(&machine), bytes as u64);
+    }
+}
+
+/// Returns a state machine with empty caches, as after a start.
+fn restarted(machine: &StateMachine<RocksEngine>) -> StateMachine<RocksEngine> {
+    StateMachine::open(machine.engine().clone()).unwrap()
+}
+
+/// Checks that the effort covers the metadata of the keys and at most `values` values of this size.
+#[track_caller]
+fn assert_reads_at_most(effort: Effort, values: u64, bytes: u64) {
+    let metadata = u64::from(LEASED_KEYS) * 100;
+    assert!(effort.values_apart <= values, "values of {bytes} bytes: {effort:?}");
+    let read = effort.bytes_got + effort.bytes_scanned;
+    assert!(read <= metadata + values * bytes, "values of {bytes} bytes: {effort:?}");
+}
+
 #[test]
-fn only_the_first_keys_only_list_after_a_start_reads_blobs() {
-    let dir = TempDir::new().unwrap();
-    let mut machine = machine(&dir);
-    put_blobs(&mut machine, 20);
-    let view = StateMachine::open(machine.engine().clone()).unwrap().view();
-    let request = RangeRequest { keys_only: true, ..all() };
-    assert_eq!([(); 2].map(|()| read(&view, &request).1.values_apart), [20, 0]);
+fn counts_and_lists_of_keys_read_no_values_after_a_start() {
+    with_leased_values(|machine, bytes| {
+        let past = machine.revision().cast_signed();
+        apply(machine, vec![put(b"another", b"")]);
+        for (_, request) in requests(0).into_iter().take(5) {
+            for revision in [0, past] {
+                let request = RangeRequest { revision, ..request.clone() };
+                assert_reads_at_most(read(&restarted(machine).view(), &request).1, 0, bytes);
+            }
+        }
+    });
+}
+
+#[test]
+fn the_count_of_a_first_page_reads_no_values_whatever_has_changed_since() {
+    with_leased_values(|machine, bytes| {
+        let past = machine.revision().cast_signed();
+        let value = vec![8; bytes as usize];
+        for number in 10..15 {
+            let [changed, deleted, new, fleeting] = [0, 5, 10, 15].map(|add| key(number + add));
+            apply(machine, vec![put(&changed, &value), delete(&deleted), put(&new, &value)]);
+            apply(machine, vec![put(&fleeting, &value), delete(&fleeting)]);
+        }
+        for revision in [0, past] {
+            let view = restarted(machine).view();
+            let (count, effort) =
+                read(&view, &RangeRequest { revision, count_only: true, ..all() });
+            assert_eq!(count.head.count, i64::from(LEASED_KEYS));
+            assert_reads_at_most(effort, 0, bytes);
+            let (page, effort) = read(&view, &RangeRequest { revision, limit: 1, ..all() });
+            assert_eq!(page.head.count, i64::from(LEASED_KEYS));
+            // A scan that reads values looks up to two keys beyond its limit.
+            assert_reads_at_most(effort, 3, bytes);
+        }
+    });
+}
+
+#[test]
+fn comparisons_of_revisions_versions_and_leases_read_no_values() {
+    let targets =
+        [CompareTarget::Create, CompareTarget::Mod, CompareTarget::Version, CompareTarget::Lease];
+    let is_positive = |target: CompareTarget, range_end: &'static str| Compare {
+        key: key(0),
+        range_end: range_end.into(),
+        target: target.into(),
+        result: CompareResult::Greater.into(),
+        ..Compare::default()
+    };
+    with_leased_values(|machine, bytes| {
+        for (target, range_end) in targets.into_iter().flat_map(|it| [(it, ""), (it, "l")]) {
+            let request = Some(Request::RequestRange(RangeRequest {
+                key: key(0),
+                ..RangeRequest::default()
+            }));
+            let txn = TxnRequest {
+                compare: vec![is_positive(target, range_end)],
+                success: Vec::new(),
+                failure: vec![RequestOp { request }],
+            };
+            *machine = restarted(machine);
+            let view = machine.view();
+            let effort =
+                effort_of(|| assert!(view.txn(&txn, u64::MAX).unwrap().unwrap().succeeded));
+            assert_reads_at_most(effort, 0, bytes);
+            let data =
+                command::encode_payload_from(KEY_INDEX, vec![support::command(Op::Txn(txn))]);
+            let entry =
+                support::entry(machine.position().index + 1, EntryType::EntryNormal, data, vec![]);
+            assert_reads_at_most(effort_of(|| machine.apply(&[entry]).unwrap()), 0, bytes);
+        }
+    });
 }
 
 #[test]

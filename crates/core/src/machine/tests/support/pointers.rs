@@ -10,7 +10,7 @@ use crate::{
         Compact, command::Op, etcdserverpb::RangeRequest, mvccpb::KeyValue, outcome::Result as Is,
     },
     storage::{Engine, Family, Reader},
-    version::POINTERS,
+    version::{KEY_INDEX, POINTERS},
 };
 
 pub fn apply<E: Engine>(machine: &mut StateMachine<E>, ops: Vec<Op>) -> Is {
@@ -20,6 +20,13 @@ pub fn apply<E: Engine>(machine: &mut StateMachine<E>, ops: Vec<Op>) -> Is {
     let entry = super::entry(next, EntryType::EntryNormal, data, vec![]);
     let batch = machine.apply(&[entry]).unwrap();
     super::result(&batch.entries[0].outcomes.last().unwrap().1)
+}
+
+/// Switches a store to format 6, without converting any key.
+pub fn upgrade<E: Engine>(machine: &mut StateMachine<E>) {
+    let data = command::encode_payload_from(KEY_INDEX, Vec::new());
+    let next = machine.position().index + 1;
+    machine.apply(&[super::entry(next, EntryType::EntryNormal, data, vec![])]).unwrap();
 }
 
 pub fn compact(revision: u64) -> Op {

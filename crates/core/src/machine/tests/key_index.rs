@@ -1,0 +1,125 @@
+//! Tests of the key index, and of the conversion to format 6 that builds it.
+
+use bytes::Bytes;
+
+use super::{
+    delete, founded, put,
+    support::pointers::{all_keys, apply, compact, large, upgrade},
+};
+use crate::{
+    machine::{StateMachine, store::key_index, store_founders, stored_format},
+    proto::{etcdserverpb::RangeRequest, mvccpb::KeyValue},
+    storage::{Batch, Engine, Family, Reader, keys, memory::MemoryEngine},
+};
+
+type Machine = StateMachine<MemoryEngine>;
+
+/// Returns a store of an earlier format with small, large, relocated and deleted keys.
+fn filled() -> Machine {
+    let mut machine = founded();
+    apply(&mut machine, vec![put(b"a", &large(1)), put(b"a\0", b""), put(b"b", b"b")]);
+    apply(&mut machine, vec![compact(4)]);
+    assert!(!machine.relocate(usize::MAX).unwrap());
+    apply(&mut machine, vec![put(b"c", &large(2)), put(b"d", b"d"), put(b"e", b"e"), delete(b"d")]);
+    machine
+}
+
+/// Checks that the counts and lists of keys at all revisions agree with the lists of whole records.
+fn check_reads(machine: &Machine) {
+    let view = machine.view();
+    let read = |request| view.range(&request, u64::MAX).unwrap().unwrap();
+    for revision in view.compacted().unwrap()..=machine.revision() {
+        let all = all_keys(revision.cast_signed());
+        let whole = read(all.clone());
+        let keys = whole.kvs.into_iter().map(|pair| KeyValue { value: Bytes::new(), ..pair });
+        let listed = read(RangeRequest { keys_only: true, ..all.clone() });
+        assert_eq!(listed.kvs, keys.collect::<Vec<_>>(), "at {revision}");
+        let counted = read(RangeRequest { count_only: true, ..all });
+        assert_eq!(counted.count, whole.count, "at {revision}");
+    }
+}
+
+#[test]
+fn nothing_is_indexed_before_the_cluster_has_switched() {
+    let mut machine = filled();
+    assert!(!machine.is_converting() && !machine.convert(usize::MAX).unwrap());
+    apply(&mut machine, vec![put(b"f", b"f")]);
+    for (family, key) in [(Family::Deleted, &b"f"[..]), (Family::Meta, keys::INDEXED)] {
+        assert_eq!(machine.engine().get(family, key).unwrap(), None);
+    }
+    assert_eq!(key_index::tombstone(machine.engine(), b"d").unwrap().unwrap().version, 0);
+}
+
+#[test]
+fn a_conversion_survives_a_crash_after_any_write() {
+    let mut machine = filled();
+    let mut unconverted = filled();
+    machine.flush().unwrap();
+    // Hash of the state after each write to the database.
+    let mut hashes = vec![machine.view().hash().unwrap()];
+    upgrade(&mut machine);
+    upgrade(&mut unconverted);
+    hashes.push(unconverted.view().hash().unwrap());
+    // Keys change before, at and after the position of the conversion.
+    let writes = [delete(b"a"), put(b"d", b"again"), put(b"0", b""), delete(b"e"), put(b"b", b"")];
+    for write in writes {
+        assert!(machine.is_converting());
+        machine.convert(0).unwrap();
+        hashes.push(unconverted.view().hash().unwrap());
+        apply(&mut machine, vec![write.clone()]);
+        apply(&mut unconverted, vec![write]);
+        hashes.push(unconverted.view().hash().unwrap());
+    }
+    assert!(!machine.is_converting() && unconverted.is_converting());
+    for (kept, hash) in hashes.iter().enumerate() {
+        let mut restarted = StateMachine::open(machine.engine().crash(|_| kept)).unwrap();
+        loop {
+            check_reads(&restarted);
+            assert_eq!(&restarted.view().hash().unwrap(), hash, "{kept} writes kept");
+            if !restarted.is_converting() {
+                break;
+            }
+            restarted.convert(0).unwrap();
+        }
+    }
+}
+
+#[test]
+fn a_busy_member_converts_in_bounded_steps() {
+    let mut machine = founded();
+    apply(&mut machine, (0..1_000_u16).map(|key| put(&key.to_be_bytes(), b"")).collect());
+    upgrade(&mut machine);
+    machine.flush().unwrap();
+    for _ in 0..10 {
+        machine.relocate_for_written().unwrap();
+    }
+    assert!(!machine.is_converting());
+    assert!(machine.engine().largest_unsynced() < 200);
+}
+
+#[test]
+fn a_wrong_index_changes_the_hash() {
+    let mut machine = filled();
+    upgrade(&mut machine);
+    machine.convert(usize::MAX).unwrap();
+    let row_of_b = machine.engine().get(Family::Deleted, b"b").unwrap().unwrap();
+    for (key, row) in [("b", None), ("e", Some(&row_of_b)), ("absent", Some(&row_of_b))] {
+        let mut batch = Batch::default();
+        match row {
+            Some(row) => batch.put(Family::Deleted, key, row.clone()),
+            None => batch.delete(Family::Deleted, key),
+        }
+        let damaged = machine.engine().checkpoint();
+        damaged.write(batch, false).unwrap();
+        let hash = StateMachine::open(damaged).unwrap().view().hash().unwrap();
+        assert_ne!(hash, machine.view().hash().unwrap(), "{key}");
+    }
+}
+
+#[test]
+fn a_new_cluster_from_converted_data_keeps_their_format() {
+    let mut machine = filled();
+    upgrade(&mut machine);
+    store_founders(machine.engine(), &machine.members(), machine.position()).unwrap();
+    assert_eq!(stored_format(machine.engine()).unwrap(), Some(6));
+}
