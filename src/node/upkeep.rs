@@ -5,6 +5,7 @@ mod compaction;
 mod measuring;
 mod open_peer_port;
 mod quota;
+mod trimming;
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -56,6 +57,7 @@ impl Parts {
                     parts.compact_by_itself(),
                     parts.forget(&running),
                     parts.probe_peers(&running),
+                    parts.trim_after_compactions(&running),
                     parts.watch_quota(&running),
                     open_peer_port::warn_of_open_peer_port(
                         &parts.config,

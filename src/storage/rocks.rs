@@ -16,6 +16,7 @@ mod lookup_pool;
 mod merging;
 mod options;
 mod rows;
+mod trimming;
 mod truncation;
 mod wal_prealloc;
 

@@ -60,7 +60,7 @@ const LEAST_LISTED: u64 = 100_000;
 
 /// Name of the property for the bytes of garbage in blob files, which no record refers to. The
 /// `rocksdb` crate has no constant for it.
-const OUTDATED_APART: &CStr = c"rocksdb.live-blob-file-garbage-size";
+pub(super) const OUTDATED_APART: &CStr = c"rocksdb.live-blob-file-garbage-size";
 
 /// Limits for the number of new files that are compacted at once.
 struct Share {

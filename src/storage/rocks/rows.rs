@@ -76,6 +76,13 @@ impl Drop for Snapshot<'_> {
     }
 }
 
+/// Ends the running manual compactions of a database, and refuses all later ones. RocksDB does not
+/// take that for an error of the database (`DBImpl::DisableManualCompaction`).
+pub(super) fn disable_manual_compaction(db: &DB) {
+    // SAFETY: The database is open as long as it is borrowed.
+    unsafe { ffi::rocksdb_disable_manual_compaction(db.as_raw_ptr()) };
+}
+
 /// Owned RocksDB read options.
 struct Options(NonNull<ffi::rocksdb_readoptions_t>);
 

@@ -2,6 +2,7 @@
 
 mod effort;
 mod forgetting;
+mod space;
 #[path = "../../../../../crates/core/src/machine/tests/support/mod.rs"]
 #[allow(dead_code, reason = "the core's own tests use the rest")]
 mod support;
