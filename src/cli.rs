@@ -29,8 +29,8 @@ use clap::{
 
 use crate::{
     config::{
-        self, AutoCompaction, Config, LogFormat, check_path, parse_count, parse_duration, parse_id,
-        parse_port_number, parse_size,
+        self, AutoCompaction, Config, LogFormat, Memory, check_path, parse_count, parse_duration,
+        parse_id, parse_port_number, parse_size,
     },
     error::Fatal,
     version::BUILD,
@@ -240,6 +240,12 @@ pub struct Args {
     #[arg(default_value = "5s", value_parser = parse_duration, help_heading = "Timing")]
     pub request_timeout: Duration,
 
+    /// Memory for all caches, buffers and queues; at least 256MiB. 0 = a quarter of the machine's
+    /// memory, and at most three quarters of the cgroup's limit.
+    #[arg(long, env = "METASTORE_MEMORY", hide_env = true, value_name = "SIZE")]
+    #[arg(default_value = "0", value_parser = parse_size, help_heading = "Limits")]
+    pub memory: u64,
+
     /// Maximum size of a request body; at most 16MiB.
     #[arg(long, env = "METASTORE_MAX_REQUEST_BYTES", hide_env = true, value_name = "SIZE")]
     #[arg(default_value = "1.5MiB", value_parser = parse_size, help_heading = "Limits")]
@@ -356,6 +362,7 @@ impl Args {
             heartbeat_interval: self.heartbeat_interval,
             election_timeout: self.election_timeout,
             request_timeout: self.request_timeout,
+            memory: Memory::new(Some(self.memory).filter(|bytes| *bytes > 0))?,
             max_request_bytes: self.max_request_bytes,
             max_response_bytes: self.max_response_bytes,
             auto_compaction: auto_compaction(

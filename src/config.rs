@@ -6,6 +6,7 @@
 mod addresses;
 mod etcd_member;
 mod listeners;
+mod memory;
 mod place;
 mod slips;
 mod tls;
@@ -20,6 +21,7 @@ use crate::error::Fatal;
 pub use addresses::Addresses;
 pub use etcd_member::{EtcdMember, derive_cluster_id, derive_member_id, member_urls};
 pub use listeners::{ClientRules, ListenAddress, Listener, Purpose, Security};
+pub use memory::{MIN_MEMORY_BYTES, Memory, Shares};
 pub use metastore_client::quantity::{
     parse_count, parse_duration, parse_length, parse_port_number, parse_size,
 };
@@ -109,6 +111,8 @@ pub struct Config {
     pub election_timeout: Duration,
     /// Time after which an unfinished request is answered 503 or 504.
     pub request_timeout: Duration,
+    /// Memory budget of the process.
+    pub memory: Memory,
     /// Maximum size of a request body, in bytes.
     pub max_request_bytes: u64,
     /// Maximum size of an answer that is not streamed, in bytes.
@@ -147,6 +151,11 @@ impl Config {
             Some(own) => own.dir.clone(),
             None => place::node_dir(&self.data_dir, self.id),
         }
+    }
+
+    /// Returns the shares of the memory budget.
+    pub fn shares(&self) -> Shares {
+        Shares::new(self.memory.bytes()).with_room_for(self.max_request_bytes)
     }
 
     /// Returns the election timeout in ticks of raft's logical clock.

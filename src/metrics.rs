@@ -80,6 +80,8 @@ pub struct MetricSet {
     pub auth_denied: Counter,
     /// Number of HTTP requests and gRPC calls in progress.
     pub http_requests_in_flight: Gauge,
+    /// Memory budget in bytes.
+    pub memory_budget_bytes: Gauge,
     /// HTTP/2 streams that this node has reset with an error, on any port.
     pub http2_stream_resets: Counter,
     /// Number of open watches on this node.
@@ -201,6 +203,7 @@ impl Metrics {
             proposals_failed: Counter::default(),
             auth_denied: Counter::default(),
             http_requests_in_flight: Gauge::default(),
+            memory_budget_bytes: register_bytes(&mut registry, "memory_budget", "Memory budget"),
             http2_stream_resets: register(
                 &mut registry,
                 "http2_stream_resets",

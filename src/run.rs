@@ -185,6 +185,7 @@ impl Serving {
         let acceptor = Acceptor::for_clients(&config, &logger)?;
         let metrics = Metrics::new();
         acceptor.start_monitor(&metrics)?;
+        metrics.memory_budget_bytes.set(i64::try_from(config.memory.bytes()).unwrap_or(i64::MAX));
         let limits = api::Limits {
             max_response_bytes: config.max_response_bytes,
             quota_backend_bytes: config.quota_backend_bytes,
@@ -192,7 +193,7 @@ impl Serving {
             has_metrics_port: config.addresses.metrics.is_some(),
             is_etcd: config.web.is_etcd,
             slow_request: config.web.slow_request,
-            ..api::Limits::new(config.max_request_bytes)
+            ..api::Limits::within(&config.shares(), config.max_request_bytes)
         };
         let authentication = api::Authentication::new(&config.users)?;
         let limits = api::Limits { authentication, ..limits };

@@ -123,9 +123,10 @@ spec:
             timeoutSeconds: 5
             failureThreshold: 6
           # No limit for processors: a member that must pause loses its leadership.
+          # A member sizes its caches by the limit for memory, so the request is the same.
           resources:
-            requests: {cpu: 500m, memory: 1Gi}
-            limits: {memory: 4Gi}
+            requests: {cpu: 500m, memory: 2Gi}
+            limits: {memory: 2Gi}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

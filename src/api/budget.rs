@@ -23,7 +23,6 @@ use super::{Limits, reads::Reads, registry::Registry};
 use crate::{
     net::{address_group::address_group, identity::Origin, listener::RequestCount},
     node::MAX_WATCH_STREAMS,
-    watch::Options as WatchOptions,
 };
 
 /// Multiple of the free amount that one connection may hold: alone, it gets four fifths.
@@ -83,8 +82,8 @@ impl Resource {
             Self::HeadBytes | Self::HttpBodyBytes | Self::GrpcBodyBytes => limits.body_memory_bytes,
             // The node has one limit for all streams, so it must have room for the strangers'.
             Self::WatchStreams => MAX_WATCH_STREAMS - STRANGER_STREAMS,
-            Self::Watches => WatchOptions::default().total_watches,
-            Self::WatchKeyBytes => WatchOptions::default().total_key_bytes,
+            Self::Watches => limits.max_watches,
+            Self::WatchKeyBytes => limits.watch_key_bytes,
         }
     }
 
@@ -162,7 +161,7 @@ impl Budget {
             limits: limits.clone(),
             used: Usage::default(),
             used_by_strangers: Usage::default(),
-            reads: Reads::new(),
+            reads: Reads::new(limits),
             accounts: Registry::default(),
         }))
     }

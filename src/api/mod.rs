@@ -49,9 +49,11 @@ use crate::{
         read_ahead::ReadAhead,
         slow::SlowLog,
     },
+    config::Shares,
     metrics::{Metrics, Trace},
     net::listener::{RequestCount, Service},
     node::Handle,
+    watch::Options as WatchOptions,
 };
 
 pub use crate::api::{auth::Authentication, http::Access, restricted::Restricted};
@@ -114,6 +116,14 @@ pub struct Limits {
     pub quota_backend_bytes: u64,
     /// Maximum memory for request bodies, in bytes.
     pub body_memory_bytes: usize,
+    /// Maximum memory for large responses that are being sent, in bytes.
+    pub answer_memory_bytes: usize,
+    /// Maximum number of responses that are read and sent as streams at once.
+    pub max_streams: usize,
+    /// Maximum number of watches.
+    pub max_watches: usize,
+    /// Maximum bytes of keys in all watches.
+    pub watch_key_bytes: usize,
     /// Idle timeout of a request body, and the time during which no minimum rate applies to it.
     pub body_idle_timeout: Duration,
     /// Time for a request of a stranger, in addition to the node's request timeout.
@@ -133,7 +143,22 @@ pub struct Limits {
 }
 
 impl Limits {
-    /// Returns the default limits with the given maximum size of a write's body, in bytes.
+    /// Returns the limits for these shares of a memory budget, with the given maximum size of a
+    /// write's body, in bytes.
+    pub fn within(shares: &Shares, max_request_bytes: u64) -> Self {
+        Self {
+            max_in_flight: shares.requests,
+            max_lasting: 2 * shares.requests,
+            body_memory_bytes: shares.bodies,
+            answer_memory_bytes: shares.answers,
+            max_streams: shares.streams,
+            max_watches: shares.watches,
+            watch_key_bytes: shares.events / 2,
+            ..Self::new(max_request_bytes)
+        }
+    }
+
+    /// Returns the limits of a member with ample memory, with the given maximum size of a write's body, in bytes.
     pub fn new(max_request_bytes: u64) -> Self {
         Self {
             max_request_bytes,
@@ -142,6 +167,10 @@ impl Limits {
             max_response_bytes: MAX_RESPONSE_BYTES,
             quota_backend_bytes: 0,
             body_memory_bytes: BODY_MEMORY_BYTES,
+            answer_memory_bytes: reads::MAX_ANSWER_BYTES,
+            max_streams: reads::MAX_STREAMS,
+            max_watches: WatchOptions::default().total_watches,
+            watch_key_bytes: WatchOptions::default().total_key_bytes,
             body_idle_timeout: BODY_IDLE_TIMEOUT,
             stranger_timeout: STRANGER_TIMEOUT,
             max_txn_ops: etcd::MAX_TXN_OPS,

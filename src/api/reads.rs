@@ -19,7 +19,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::turn::give_turn_back;
+use super::{Limits, turn::give_turn_back};
 use crate::{error::Fatal, node::Handle};
 
 /// Minimum number of concurrent range scans. Each keeps a thread busy, and running more scans than
@@ -36,8 +36,8 @@ const MAX_DISK_READS: usize = 64;
 const MAX_LINE_SCANS: usize = 4;
 
 /// Maximum number of responses of any size that are read and sent as streams at once. Each occupies
-/// a thread and a snapshot of the store; further ones wait.
-const MAX_STREAMS: usize = 256;
+/// a thread and a snapshot of the store; further ones wait. A small budget allows fewer.
+pub(super) const MAX_STREAMS: usize = 256;
 
 /// Maximum number of these streams that read at once. Streams that wait for a slow client do not
 /// count.
@@ -46,11 +46,12 @@ const MAX_STREAM_READS: usize = 64;
 /// Time that a client may take for one piece before its stream lets another one read.
 const CLIENT_GRACE: Duration = Duration::from_millis(100);
 
-/// Memory for all large responses that are being sent, in KiB.
-const ANSWERS_KIB: usize = 1 << 20;
+/// Memory for all large responses that are being sent, in bytes, if the budget is ample.
+pub(super) const MAX_ANSWER_BYTES: usize = 1 << 30;
 
-/// Part of that memory which one client may hold, in KiB.
-const CLIENT_ANSWERS_KIB: usize = ANSWERS_KIB / 8 * 7;
+/// Maximum size of the pairs of a response that is built in memory, in bytes, if the budget is
+/// ample. A larger one has to be read twice.
+const MAX_BUFFERED_BYTES: usize = 32 << 20;
 
 /// Maximum size in bytes of a response that is not counted against the memory for responses. The
 /// memory for small responses is bounded by the number of requests in flight.
@@ -64,6 +65,7 @@ pub(super) struct Reads {
     disk: Limit,
     streams: Limit,
     stream_reads: Arc<Semaphore>,
+    /// Memory for large responses, in KiB.
     answers: Limit,
 }
 
@@ -72,6 +74,7 @@ pub(super) struct Reads {
 struct Limit {
     all: Arc<Semaphore>,
     own: Arc<Semaphore>,
+    total: usize,
     share: usize,
 }
 
@@ -80,12 +83,13 @@ type Permits = [OwnedSemaphorePermit; 2];
 
 impl Limit {
     fn new(total: usize, share: usize) -> Self {
-        Self { all: Arc::new(Semaphore::new(total)), own: Arc::new(Semaphore::new(share)), share }
+        let all = Arc::new(Semaphore::new(total));
+        Self { all, own: Arc::new(Semaphore::new(share)), total, share }
     }
 
     fn for_another_client(&self) -> Self {
         let own = Arc::new(Semaphore::new(self.share));
-        Self { all: Arc::clone(&self.all), own, share: self.share }
+        Self { all: Arc::clone(&self.all), own, ..*self }
     }
 
     async fn acquire(&self, permits: u32) -> Permits {
@@ -179,14 +183,15 @@ pub(super) struct NoRoom;
 
 impl Reads {
     /// Returns new limits, with the share of a first client.
-    pub(super) fn new() -> Self {
+    pub(super) fn new(limits: &Limits) -> Self {
+        let answers_kib = limits.answer_memory_bytes >> 10;
         Self {
             scans: Limit::new(max_scans(), max_scans()),
             lines: Limit::new(MAX_LINE_SCANS, MAX_LINE_SCANS),
             disk: Limit::new(MAX_DISK_READS, MAX_DISK_READS),
-            streams: Limit::new(MAX_STREAMS, MAX_STREAMS / 8 * 7),
+            streams: Limit::new(limits.max_streams, limits.max_streams * 7 / 8),
             stream_reads: Arc::new(Semaphore::new(MAX_STREAM_READS)),
-            answers: Limit::new(ANSWERS_KIB, CLIENT_ANSWERS_KIB),
+            answers: Limit::new(answers_kib, answers_kib / 8 * 7),
         }
     }
 
@@ -234,7 +239,7 @@ impl Reads {
         if bytes <= SMALL_ANSWER_BYTES {
             return Ok(None);
         }
-        let memory = self.answers.try_acquire(kibibytes(bytes));
+        let memory = self.answers.try_acquire(self.permits(bytes));
         memory.map(|memory| Some(AnswerMemory(Arc::new(memory)))).ok_or(NoRoom)
     }
 
@@ -246,7 +251,7 @@ impl Reads {
         bytes: usize,
     ) -> Result<Option<AnswerMemory>, NoRoom> {
         let has_enough =
-            |taken: &AnswerMemory| kibibytes(bytes) as usize <= taken.0[0].num_permits();
+            |taken: &AnswerMemory| self.permits(bytes) as usize <= taken.0[0].num_permits();
         match taken.filter(has_enough) {
             Some(taken) if bytes > SMALL_ANSWER_BYTES => Ok(Some(taken)),
             _ => self.memory(bytes),
@@ -261,7 +266,7 @@ impl Reads {
             return memory;
         }
         give_turn_back();
-        AnswerMemory(Arc::new(self.answers.acquire(kibibytes(bytes)).await))
+        AnswerMemory(Arc::new(self.answers.acquire(self.permits(bytes)).await))
     }
 
     /// Returns where to read the newest value of a key. `stored_bytes` returns the size of the
@@ -277,7 +282,7 @@ impl Reads {
         if is_on_disk {
             return Ok(ReadThread::OnDisk);
         }
-        if self.answers.all.available_permits() == ANSWERS_KIB {
+        if self.answers.all.available_permits() == self.answers.total {
             return Ok(ReadThread::Here);
         }
         let bytes = stored_bytes()?;
@@ -298,6 +303,19 @@ impl Reads {
         }
         timeout(time_limit, self.memory_later(bytes)).await.map(Some).map_err(|_| NoRoom)
     }
+
+    /// Returns the maximum size of the pairs of a response that is built in memory, in bytes. Each
+    /// scan may build one before its memory is counted.
+    pub(super) fn max_buffered_bytes(&self) -> u64 {
+        let for_each_scan = (self.answers.total << 10) / 2 / self.scans.total;
+        for_each_scan.min(MAX_BUFFERED_BYTES) as u64
+    }
+
+    /// Returns the number of permits for a response of `bytes` bytes. A response larger than a
+    /// client's share takes all of that.
+    fn permits(&self, bytes: usize) -> u32 {
+        bytes.div_ceil(1 << 10).min(self.answers.share) as u32
+    }
 }
 
 /// Returns the maximum number of concurrent scans: the number of processors, but at least
@@ -311,21 +329,18 @@ async fn acquire(semaphore: &Arc<Semaphore>, permits: u32) -> OwnedSemaphorePerm
     acquired.expect("the semaphore is never closed")
 }
 
-/// Returns the number of permits for a response of `bytes` bytes. A response larger than a client's
-/// share takes all of that.
-fn kibibytes(bytes: usize) -> u32 {
-    bytes.div_ceil(1 << 10).min(CLIENT_ANSWERS_KIB) as u32
-}
-
 #[cfg(test)]
 mod tests {
     use futures_util::{FutureExt as _, poll};
 
     use super::*;
 
+    const ANSWERS_KIB: usize = MAX_ANSWER_BYTES >> 10;
+    const CLIENT_ANSWERS_KIB: usize = ANSWERS_KIB / 8 * 7;
+
     #[tokio::test]
     async fn scans_wait_for_a_free_slot() {
-        let reads = Reads::new();
+        let reads = Reads::new(&Limits::new(1));
         let mut slots = Vec::new();
         for _ in 0..max_scans() {
             slots.push(reads.scan_slot().await);
@@ -340,7 +355,7 @@ mod tests {
 
     #[tokio::test]
     async fn reads_of_single_keys_on_disk_do_not_wait_for_scans() {
-        let reads = Reads::new();
+        let reads = Reads::new(&Limits::new(1));
         let unasked = || Err("it is not to be asked");
         assert!(matches!(reads.place(true, unasked).await, Ok(ReadThread::OnDisk)));
         let _scans = reads.scans.acquire(max_scans() as u32).await;
@@ -353,7 +368,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_large_value_is_read_aside_while_others_are_in_memory() {
-        let reads = Reads::new();
+        let reads = Reads::new(&Limits::new(1));
         let large = || Ok::<_, ()>(SMALL_ANSWER_BYTES + 1);
         let unasked = || Err("it is not to be asked");
         assert!(matches!(reads.place(false, unasked).await, Ok(ReadThread::Here)));
@@ -383,7 +398,7 @@ mod tests {
 
     #[tokio::test]
     async fn large_answers_share_memory() {
-        let reads = Reads::new();
+        let reads = Reads::new(&Limits::new(1));
         let all = reads.memory(ANSWERS_KIB << 11).expect("nothing is taken");
         assert!(matches!(reads.memory(SMALL_ANSWER_BYTES), Ok(None)));
         let large = SMALL_ANSWER_BYTES + 1;
@@ -401,7 +416,7 @@ mod tests {
 
     #[tokio::test]
     async fn one_client_leaves_memory_and_turns_for_another() {
-        let greedy = Reads::new();
+        let greedy = Reads::new(&Limits::new(1));
         let modest = greedy.for_another_client();
         let _all = greedy.memory(ANSWERS_KIB << 10).expect("nothing is taken");
         let mut waiting = Box::pin(greedy.memory_later(1 << 20));
@@ -419,7 +434,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_stalled_client_does_not_delay_other_streams() {
-        let reads = Reads::new();
+        let reads = Reads::new(&Limits::new(1));
         let mut slots = Vec::new();
         for _ in 0..MAX_STREAM_READS {
             slots.push(reads.stream_slot().await);

@@ -127,6 +127,7 @@ pub(super) fn start_logged(
         warn!(logger, "built without the processor's CRC instructions, so writes are slower";
             "remedy" => "build with CXXFLAGS_x86_64_unknown_linux_gnu='-msse4.2 -mpclmul'");
     }
+    info!(logger, "memory budget: {}", config.memory);
     raise_open_file_limit(&logger);
     close_to_others(&config, &logger);
     run::run_until_set(config, password, logger)

@@ -40,7 +40,8 @@ impl Config {
                  {value}MiB for mebibytes"
             )
         });
-        short.chain(small).chain(place).chain(self.tls.warnings()).collect()
+        let memory = self.memory.warnings(self.max_request_bytes);
+        short.chain(small).chain(place).chain(memory).chain(self.tls.warnings()).collect()
     }
 }
 

@@ -115,8 +115,18 @@ pub struct ConnectionLimits {
 impl ConnectionLimits {
     /// Returns the numbers that this process can have within its limit on open files.
     pub fn allowed() -> Self {
+        Self::within(Self::max_files())
+    }
+
+    /// Returns the number of open files that these connections leave to other uses.
+    pub fn spare_files() -> usize {
+        let Self { clients, peers } = Self::allowed();
+        Self::max_files().saturating_sub(clients + peers)
+    }
+
+    fn max_files() -> usize {
         let files = rlimit::Resource::NOFILE.get_soft().unwrap_or(0);
-        Self::within(usize::try_from(files).unwrap_or(usize::MAX))
+        usize::try_from(files).unwrap_or(usize::MAX)
     }
 
     /// Divides a limit of `files` open files, without those reserved for other uses. Returns at

@@ -105,9 +105,9 @@ impl DataDir {
         })
     }
 
-    /// Sets the quota of the state database in bytes; 0 means no quota.
-    pub fn with_quota(self, quota: u64) -> Self {
-        Self { budget: self.budget.with_quota(quota), ..self }
+    /// Sets the budget with which the databases are opened.
+    pub fn with_budget(self, budget: Budget) -> Self {
+        Self { budget, ..self }
     }
 
     pub fn open_raft(&self) -> Result<RocksEngine, Fatal> {

@@ -83,7 +83,7 @@ use crate::{
     proto::Members,
     raftlog::{Recovered, Watermark},
     replica::Event,
-    storage::rocks::RocksEngine,
+    storage::rocks::{Budget, RocksEngine},
     transport::{PeerClient, PeerService, ServerOptions, Timing, server},
 };
 
@@ -171,7 +171,7 @@ impl Node {
         let acceptor = Acceptor::for_peers(&config, &logger)?;
         let connector = acceptor.connector(&config)?;
         acceptor.start_monitor(&metrics)?;
-        let data_dir = DataDir::open(config.node_dir())?.with_quota(config.quota_backend_bytes);
+        let data_dir = DataDir::open(config.node_dir())?.with_budget(storage_budget(&config));
         let raft = data_dir.open_raft()?;
         let recovered = Recovered::read(&raft)?;
         // Before anything is deleted: a log that lost its beginning would look
@@ -394,6 +394,12 @@ impl Parts {
     fn timing(&self) -> Timing {
         Timing { heartbeat: self.config.heartbeat_interval, election: self.config.election_timeout }
     }
+}
+
+/// Returns the memory, open files and disk space that the databases may use.
+fn storage_budget(config: &Config) -> Budget {
+    let spare_files = listener::ConnectionLimits::spare_files();
+    Budget::of_member(&config.shares(), spare_files).with_quota(config.quota_backend_bytes)
 }
 
 fn check_identity(config: &Config, recovered: &Recovered) -> Result<(), Fatal> {

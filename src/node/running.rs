@@ -175,11 +175,16 @@ impl Parts {
         let (members, alarms) = (machine.members(), machine.alarms());
         let applied = machine.position();
         let conf_state = machine::conf_state(&members);
-        let log = RaftLog::open(self.raft.clone(), recovered, conf_state, &applied)?;
+        let queue_bytes = self.config.shares().entries;
+        let mut log = RaftLog::open(self.raft.clone(), recovered, conf_state, &applied)?;
+        log.limit_cache(queue_bytes);
         let options = Options {
             election_ticks: self.config.election_ticks(),
             heartbeat_ticks: HEARTBEAT_TICKS,
             snapshot_count: self.config.snapshot_count,
+            max_persist_bytes: queue_bytes,
+            max_apply_bytes: queue_bytes,
+            max_replication_bytes: queue_bytes,
             protocol: machine.protocol(),
             guards_removals: self
                 .config
@@ -235,12 +240,20 @@ impl Parts {
         databases: &Arc<RwLock<Databases>>,
         corruption_mark: CorruptionMark,
     ) -> Result<(WatchFeed, WatchStreams), Fatal> {
+        let shares = self.config.shares();
         let feed = WatchFeed::new(machine.revision(), machine.view().compacted()?);
+        feed.limit(shares.events / 2);
         let databases = Arc::clone(databases);
         let view: Arc<dyn Fn() -> View<RocksEngine> + Send + Sync> =
             Arc::new(move || databases.read().view.clone());
         let (tick, progress_ticks) = ticks_of(self.config.watch_progress_notify_interval);
-        let options = WatchOptions { progress_ticks, ..WatchOptions::default() };
+        let options = WatchOptions {
+            total_bytes: shares.events,
+            total_watches: shares.watches,
+            total_key_bytes: shares.events / 2,
+            progress_ticks,
+            ..WatchOptions::default()
+        };
         let (metrics, cancel) = (self.metrics.clone(), self.handle.shared.closing.token());
         let (watching, pump) =
             WatchStreams::new(options, feed.clone(), view, corruption_mark, metrics, cancel);

@@ -56,6 +56,7 @@ impl Parts {
                 tokio::join!(
                     parts.compact_by_itself(),
                     parts.forget(&running),
+                    parts.merge_small_files(&running),
                     parts.probe_peers(&running),
                     parts.trim_after_compactions(&running),
                     parts.watch_quota(&running),
@@ -88,6 +89,24 @@ impl Parts {
                 state.unlink_forgotten(UNLINK_BYTES)
             });
             match forgetting.await {
+                Ok(Ok(())) => {}
+                Ok(Err(fatal)) => return self.handle.fail(fatal),
+                // The runtime is being stopped.
+                Err(_) => return,
+            }
+        }
+    }
+
+    /// Keeps the number of table files in proportion to the data. It has a loop of its own, because
+    /// a merge may wait for a long compaction.
+    async fn merge_small_files(&self, running: &Running) {
+        loop {
+            sleep(PAUSE).await;
+            let state = running.view.read().state.clone();
+            if !state.has_new_files() {
+                continue;
+            }
+            match tokio::task::spawn_blocking(move || state.merge_small_files()).await {
                 Ok(Ok(())) => {}
                 Ok(Err(fatal)) => return self.handle.fail(fatal),
                 // The runtime is being stopped.

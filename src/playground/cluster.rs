@@ -12,7 +12,10 @@ use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use super::{MAX_MEMBERS, PATIENCE, POLL, http::Http, layout::Layout, member::Member, refused};
-use crate::error::Fatal;
+use crate::{
+    config::{MIN_MEMORY_BYTES, Memory},
+    error::Fatal,
+};
 
 /// Time that members get to stop in order, before they are killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -68,6 +71,9 @@ impl Cluster {
         let mut command = Command::new(&self.program);
         command.arg("--cluster").arg(peers.collect::<Vec<_>>().join(","));
         command.arg("--data-dir").arg(Path::new(".").join(&self.dir));
+        // Together the members take the memory that one member takes by default.
+        let memory = Memory::derived().bytes() / self.members.len().max(1) as u64;
+        command.arg(format!("--memory={}", memory.max(MIN_MEMORY_BYTES)));
         command.args((id > self.layout.founders).then_some("--join"));
         self.member(id)?.spawn(command)
     }

@@ -27,6 +27,8 @@ const NEVER: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
 /// Listeners that are open, but not served yet.
 pub(super) struct Listeners {
     groups: Vec<Group>,
+    /// Maximum number of connections of all listeners together.
+    connections: usize,
     /// `None` with `--host` and `--port`.
     rules: Option<ClientRules>,
     logger: Logger,
@@ -53,7 +55,9 @@ impl Listeners {
             true => (open_ports(config, acceptor, logger).await?, None),
             false => (open_urls(config, &acceptor)?, Some(config.addresses.rules.clone())),
         };
-        Ok(Self { groups, rules, logger: logger.clone() })
+        // Each connection needs an open file and memory, whichever listener accepts it.
+        let connections = ConnectionLimits::allowed().clients.min(config.shares().connections);
+        Ok(Self { groups, rules, connections, logger: logger.clone() })
     }
 
     /// Serves the API on the worker threads for `clients`. Returns the tasks.
@@ -65,8 +69,7 @@ impl Listeners {
         cancel: &CancellationToken,
     ) -> Result<Vec<JoinHandle<()>>, Fatal> {
         let _on_theirs = clients.enter();
-        // Each connection needs an open file, whichever listener accepts it.
-        let connections = ConnectionLimits::allowed().clients / self.groups.len().max(1);
+        let connections = self.connections / self.groups.len().max(1);
         let serve = |group: Group| {
             group.announce(&self.logger);
             let Group { purpose, sockets, acceptor, access, .. } = group;

@@ -16,9 +16,11 @@ mod lookup_pool;
 mod merging;
 mod options;
 mod rows;
+mod small_files;
 mod trimming;
 mod truncation;
 mod wal_prealloc;
+mod write_buffers;
 
 #[cfg(test)]
 pub(crate) mod tests;
@@ -49,6 +51,7 @@ use lookup_pool::LookupPool;
 use merging::CompactionPolicy;
 use options::{database_options, family_options, late_options, look_up_options};
 use rows::{Pairs, Rows, Snapshot};
+use small_files::Examined;
 use wal_prealloc::Room;
 
 pub use budget::Budget;
@@ -119,6 +122,7 @@ struct Inner {
     /// The [`Floor`] of `changes` up to which obsolete table files were last unlinked.
     unlinked: AtomicU64,
     merging: CompactionPolicy,
+    examined: Examined,
     lookups: LookupPool,
     room: Room,
     /// The first write that failed. RocksDB may recover by itself and accept writes again, but must
@@ -220,6 +224,7 @@ impl RocksEngine {
             floor,
             unlinked: AtomicU64::new(0),
             merging: CompactionPolicy::default(),
+            examined: Examined::default(),
             lookups: LookupPool::default(),
             room: Room::default(),
             failed: OnceLock::new(),
@@ -451,7 +456,6 @@ impl Engine for RocksEngine {
             Kind::State => options.disable_wal(true),
         }
         self.changed("write to", self.0.db.write_opt(writes, &options))?;
-        self.0.budget.fit_write_buffers();
         self.note_accessed(bytes as u64);
         match self.0.kind {
             Kind::Raft => self.0.room.note_written(&self.0.dir, bytes),
@@ -486,6 +490,10 @@ impl Engine for RocksEngine {
 
     fn look_ups_wait(&self) -> bool {
         self.0.lookups.waits()
+    }
+
+    fn record_cache_bytes(&self) -> usize {
+        self.0.budget.record_cache_bytes
     }
 
     fn freeze(&self) -> RocksFrozen<'_> {

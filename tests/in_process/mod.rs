@@ -57,6 +57,7 @@ pub fn config(id: u64, cluster: &[ClusterEntry], dir: &TempDir) -> Config {
         heartbeat_interval: Duration::from_millis(50),
         election_timeout: Duration::from_millis(500),
         request_timeout: Duration::from_secs(5),
+        memory: metastore::config::Memory::derived(),
         max_request_bytes: 1 << 20,
         max_response_bytes: 256 << 20,
         auto_compaction: AutoCompaction::Off,

@@ -45,7 +45,7 @@ fn assert_refused(arguments: &[&str], environment: &[(&str, &str)], reason: &str
 }
 
 /// Every option with its default in `--help`, and an invalid value.
-const OPTIONS: [(&str, &str, &str); 17] = [
+const OPTIONS: [(&str, &str, &str); 18] = [
     ("id", "1", "0"),
     ("cluster", "http://127.0.0.1:12379", "a:1"),
     ("join", "false", "perhaps"),
@@ -59,6 +59,7 @@ const OPTIONS: [(&str, &str, &str); 17] = [
     ("request-timeout", "5s", "0"),
     ("corruption-check-interval", "12h", "12"),
     ("watch-progress-notify-interval", "10m", "5"),
+    ("memory", "0", "255MiB"),
     ("max-request-bytes", "1.5MiB", "0"),
     ("log-format", "text", "xml"),
     ("log-level", "info", "loud"),

@@ -6,6 +6,7 @@ mod large;
 mod leader;
 mod limits;
 mod members;
+mod memory;
 mod port;
 mod reflection;
 mod waiting;

@@ -70,6 +70,9 @@ pub struct Options {
     /// Megabytes that these clients request.
     #[arg(long, default_value_t = 100)]
     pub big_mib: u64,
+    /// Memory budget of each member in MiB, which its resident memory must not exceed.
+    #[arg(long, default_value_t = 2_048)]
+    pub memory_mib: u64,
     /// Run only this kind of abuse, by its name in the output.
     #[arg(long)]
     pub only: Option<String>,
@@ -227,6 +230,7 @@ pub fn run(binary: &Path, options: &Options) -> Result<Figures> {
     let mut group = Group::on_loopback(binary, 3)?;
     group.set("--election-timeout", "1000ms");
     group.set("--heartbeat-interval", "100ms");
+    group.set("--memory", &format!("{}MiB", options.memory_mib));
     let abusers = Abusers::new()?;
     let done = drive(async {
         let mut run = Run::begin(&mut group, &abusers, &figures, options, window).await?;
@@ -320,7 +324,7 @@ impl<'a> Run<'a> {
         let bystander = Bystander::start(&targets, &ledger)?;
         // Warm-up: opens connections and fills caches.
         bystander.measure(window).await?;
-        let watch = Watch::start(group);
+        let watch = Watch::start(group, options.memory_mib);
         let lead = (leader, term(group, leader).await?);
         let timing = options.timing;
         let alone = Fared::default();
@@ -513,6 +517,7 @@ mod tests {
             proposals: 1,
             unread: 1,
             big_mib: 1,
+            memory_mib: 256,
             only: None,
             brief: false,
             keep: false,

@@ -18,6 +18,7 @@ fn a_well_behaved_client_is_served_during_every_kind_of_abuse() {
         proposals: 1_000,
         unread: 6,
         big_mib: 32,
+        memory_mib: 512,
         only: None,
         brief: true,
         keep: false,

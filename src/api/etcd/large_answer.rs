@@ -23,10 +23,6 @@ use crate::{
     storage::rocks::RocksEngine,
 };
 
-/// Maximum size of the pairs of a response that is built in memory, in bytes. A larger one has to
-/// be read twice.
-const MAX_BUFFERED_BYTES: u64 = 32 << 20;
-
 /// Extension of a response whose message must not be collected in memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::api) enum LargeAnswer {
@@ -37,13 +33,14 @@ pub(in crate::api) enum LargeAnswer {
 impl Etcd {
     /// Returns the limit for a read that builds its response in memory, in bytes.
     pub(super) fn max_buffered_bytes(&self) -> u64 {
-        self.shared.limits.max_response_bytes.min(MAX_BUFFERED_BYTES)
+        self.shared.limits.max_response_bytes.min(self.reads().max_buffered_bytes())
     }
 
     /// Returns the result of a read within [`Etcd::max_buffered_bytes`], or `None` if the response
     /// has to be sent in pieces.
     pub(super) fn buffered<T>(&self, read: Ruled<T>) -> Result<Option<T>, Status> {
-        let may_be_larger = self.shared.limits.max_response_bytes > MAX_BUFFERED_BYTES;
+        let may_be_larger =
+            self.shared.limits.max_response_bytes > self.reads().max_buffered_bytes();
         match read {
             Ok(Err(Refused::ResponseTooLarge)) if may_be_larger => Ok(None),
             read => self.ruled(read).map(Some),

@@ -26,7 +26,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Memory that is reserved for a sort in files, in bytes: the run in memory, and the first pair of
 /// each other run.
-const SORT_BYTES: usize = 64 << 20;
+const SORT_BYTES: usize = 16 << 20;
 
 /// Message from the reading thread: a piece, or `None` after the last.
 type Sent<T> = Result<Option<T>, Status>;

@@ -404,7 +404,7 @@ mod tests {
 
     #[tokio::test]
     async fn an_encoding_in_progress_keeps_its_memory_after_the_client_disconnects() {
-        let reads = Reads::new();
+        let reads = Reads::new(&Limits::new(1));
         let memory = reads.memory(1 << 30).expect("nothing is taken").expect("all there is");
         let (finish, finished) = oneshot::channel::<()>();
         let message = stream::once(async move {

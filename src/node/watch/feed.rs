@@ -1,6 +1,9 @@
 //! Feed of the watch hub: bounded queue of applied changes from the apply thread.
 
-use std::sync::Arc;
+use std::sync::{
+    Arc,
+    atomic::{AtomicUsize, Ordering},
+};
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -26,6 +29,7 @@ struct FeedState {
     // few values.
     waiting: Mutex<QueuedBatches>,
     arrived: Notify,
+    max_bytes: AtomicUsize,
 }
 
 #[derive(Debug, Default)]
@@ -62,8 +66,17 @@ impl WatchFeed {
     pub fn new(revision: u64, compacted: u64) -> Self {
         let waiting = QueuedBatches { revision, compacted, ..QueuedBatches::default() };
         Self {
-            shared: Arc::new(FeedState { waiting: Mutex::new(waiting), arrived: Notify::new() }),
+            shared: Arc::new(FeedState {
+                waiting: Mutex::new(waiting),
+                arrived: Notify::new(),
+                max_bytes: AtomicUsize::new(MAX_WAITING_BYTES),
+            }),
         }
+    }
+
+    /// Lowers the maximum bytes of queued changes.
+    pub fn limit(&self, max_bytes: usize) {
+        self.shared.max_bytes.fetch_min(max_bytes, Ordering::Relaxed);
     }
 
     /// Returns whether any watch wants previous values (`prev_kv`).
@@ -87,7 +100,7 @@ impl WatchFeed {
             return News(None);
         }
         let bytes = batch_weight(&changes);
-        if waiting.bytes + bytes > MAX_WAITING_BYTES {
+        if waiting.bytes + bytes > self.shared.max_bytes.load(Ordering::Relaxed) {
             waiting.drop_batches();
         } else {
             waiting.bytes += bytes;

@@ -1,24 +1,27 @@
-//! Memory budget: one block cache for all databases, which grows with the data.
+//! Budget of the databases: one block cache that grows with the data, write buffers, threads and
+//! open files.
 //!
 //! RocksDB evicts a block only when the cache is full, even if a compaction has deleted its file
 //! long ago. So any cache fills up in time, however small the database is. Here the cache has room
-//! for the write buffers and for one copy of the newest records, up to the budget.
+//! for one copy of the newest records, up to the budget.
 
 use std::{
     fmt,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::atomic::{AtomicBool, Ordering},
+    thread::available_parallelism,
 };
 
-use parking_lot::Mutex;
-use rocksdb::{Cache, WriteBufferManager, properties};
+use rocksdb::{Cache, properties};
 
-use super::{Kind, RocksEngine, byte_interval::ByteInterval, options::MIB};
-use crate::storage::{Family, Values, keys};
+use super::{
+    Kind, RocksEngine, byte_interval::ByteInterval, options::MIB, write_buffers::WriteBuffers,
+};
+use crate::{
+    config::Shares,
+    storage::{Family, Values, keys},
+};
 
-/// Default bytes of memory for all databases of a process.
+/// Default bytes of the block cache.
 const DEFAULT_BYTES: usize = 256 * MIB;
 
 /// Minimum bytes for blocks. A small database needs them for indexes, filters and recent history.
@@ -33,37 +36,52 @@ const ESTIMATE_AFTER_BYTES: u64 = 8 << 20;
 /// Bytes that a scanned record counts as.
 pub(super) const SCANNED_RECORD_BYTES: u64 = 128;
 
-/// Memory and disk budget of the databases of one process. They share one block cache, to which
-/// their write buffers are charged. Cheap to clone.
+/// Number of table files that a database holds open, unless it belongs to a member.
+const DEFAULT_OPEN_FILES: usize = 512;
+
+/// Minimum number of open files of a database. RocksDB raises any lower number to it.
+const MIN_OPEN_FILES: usize = 20;
+
+/// Maximum number of open files of the raft database, whose files are seldom read.
+const MAX_LOG_FILES: usize = 256;
+
+/// Bytes of block cache for each open table file, which pins the top level of its index there.
+const CACHE_BYTES_PER_FILE: usize = 32 << 10;
+
+/// Minimum and maximum number of concurrent flushes and compactions. RocksDB reserves a quarter of
+/// them for flushes, at least one (`DBImpl::GetBGJobLimits`). There must never be two concurrent
+/// flushes: the marker that proves that all writes are in table files relies on the last flush
+/// ending after all others. Both databases share the threads. A long compaction of the state leaves
+/// one thread to the log, unless other families of the state fall behind and take it.
+const MIN_JOBS: usize = 3;
+const MAX_JOBS: usize = 7;
+const _: () = assert!(MAX_JOBS / 4 < 2, "two flushes at once");
+
+/// Bytes of write buffers for each job. Jobs have buffers too, so a small budget has few.
+const BUFFER_BYTES_PER_JOB: usize = 32 * MIB;
+
+/// Memory, threads, open files and disk space of the databases of one process. Cheap to clone.
 #[derive(Clone)]
 pub struct Budget {
+    /// Block cache of all databases.
     pub(super) cache: Cache,
-    pub(super) write_buffers: WriteBufferManager,
-    capacity: Arc<Mutex<Capacity>>,
+    max_cache_bytes: usize,
+    pub(super) record_cache_bytes: usize,
+    log: DatabaseBudget,
+    state: DatabaseBudget,
+    /// Maximum number of concurrent flushes and compactions. RocksDB runs several compactions of a
+    /// database only while one alone falls behind.
+    pub(super) jobs: usize,
     /// Disk quota of the state in bytes; 0 for none.
     pub(super) quota: u64,
 }
 
-/// The parts of the cache's capacity, in bytes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Capacity {
-    blocks: usize,
-    write_buffers: usize,
-    most: usize,
-}
-
-impl Capacity {
-    fn bytes(self) -> usize {
-        self.blocks.saturating_add(self.write_buffers).min(self.most)
-    }
-
-    /// Follows the bytes that write buffers use. RocksDB keeps its charge for them until their use
-    /// falls below three quarters of it (`UpdateCacheReservation` in cache_reservation_manager.cc).
-    fn follow_write_buffers(&mut self, used: usize) {
-        if !(self.write_buffers / 4 * 3..=self.write_buffers).contains(&used) {
-            self.write_buffers = used.next_multiple_of(MIB);
-        }
-    }
+/// The part of a [`Budget`] that a database has for itself.
+#[derive(Clone)]
+pub(super) struct DatabaseBudget {
+    pub buffers: WriteBuffers,
+    /// Maximum number of open files. RocksDB reopens others when they are read.
+    pub open_files: usize,
 }
 
 impl fmt::Debug for Budget {
@@ -73,20 +91,54 @@ impl fmt::Debug for Budget {
 }
 
 impl Budget {
-    /// Creates a budget of at most `bytes` of memory. Write buffers take at most about three
-    /// quarters of it. Blocks in use by readers may exceed the budget for a while.
+    /// Creates a budget for tools and tests, with a block cache of at most `bytes`. Each database
+    /// is flushed when its write buffers hold three quarters as much.
     pub fn new(bytes: usize) -> Self {
+        let database = |kind| DatabaseBudget {
+            buffers: WriteBuffers::flushed_at(kind, bytes / 4 * 3),
+            open_files: DEFAULT_OPEN_FILES,
+        };
         // The cache's hash table never grows beyond the size for its first capacity
         // (`CalcMaxUsableLength` in RocksDB's clock_cache.cc).
         let mut cache = Cache::new_hyper_clock_cache(bytes, 0);
-        let capacity = Capacity { blocks: LEAST_BLOCK_BYTES, write_buffers: 0, most: bytes };
-        cache.set_capacity(capacity.bytes());
-        let write_buffers = WriteBufferManager::new_write_buffer_manager_with_cache(
-            bytes / 4 * 3,
-            false,
-            cache.clone(),
-        );
-        Self { cache, write_buffers, capacity: Arc::new(Mutex::new(capacity)), quota: 0 }
+        cache.set_capacity(LEAST_BLOCK_BYTES.min(bytes));
+        Self {
+            cache,
+            max_cache_bytes: bytes,
+            record_cache_bytes: DEFAULT_BYTES / 2,
+            log: database(Kind::Raft),
+            state: database(Kind::State),
+            jobs: MIN_JOBS,
+            quota: 0,
+        }
+    }
+
+    /// Creates the budget of a member, whose connections leave `spare_files` open files.
+    pub fn of_member(shares: &Shares, spare_files: usize) -> Self {
+        let processors = available_parallelism().map_or(1, usize::from);
+        let jobs = (processors + 1).min(shares.state_buffers / BUFFER_BYTES_PER_JOB);
+        // The rest is for snapshots, for a state that is being replaced, and for calls to peers.
+        let state_files = (spare_files / 2).min(shares.block_cache / CACHE_BYTES_PER_FILE);
+        let log_files = (spare_files / 8).min(MAX_LOG_FILES);
+        let database = |kind, bytes, files: usize| DatabaseBudget {
+            buffers: WriteBuffers::within(kind, bytes),
+            open_files: files.max(MIN_OPEN_FILES),
+        };
+        Self {
+            record_cache_bytes: shares.record_cache,
+            log: database(Kind::Raft, shares.log_buffers, log_files),
+            state: database(Kind::State, shares.state_buffers, state_files),
+            jobs: jobs.clamp(MIN_JOBS, MAX_JOBS),
+            ..Self::new(shares.block_cache)
+        }
+    }
+
+    /// Returns the part of the budget that a database has for itself.
+    pub(super) fn of(&self, kind: Kind) -> &DatabaseBudget {
+        match kind {
+            Kind::Raft => &self.log,
+            Kind::State => &self.state,
+        }
     }
 
     /// Returns the same budget with a disk quota for the state, 0 for none. With a quota, outdated
@@ -95,26 +147,11 @@ impl Budget {
         Self { quota, ..self }
     }
 
-    /// Makes room for the write buffers as they are now, so that they evict no blocks.
-    pub(super) fn fit_write_buffers(&self) {
-        self.resize(|capacity| capacity.follow_write_buffers(self.write_buffers.get_usage()));
-    }
-
-    /// Makes room for this many bytes of blocks.
+    /// Makes room for this many bytes of blocks. RocksDB only stores the number, and later
+    /// insertions evict any excess (`ClockCacheShard::SetCapacity`).
     fn fit_blocks(&self, bytes: u64) {
         let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
-        self.resize(|capacity| capacity.blocks = bytes.max(LEAST_BLOCK_BYTES));
-    }
-
-    /// Changes the capacity. RocksDB only stores the number, and later insertions evict any excess
-    /// (`ClockCacheShard::SetCapacity`).
-    fn resize(&self, change: impl FnOnce(&mut Capacity)) {
-        let mut capacity = self.capacity.lock();
-        let before = capacity.bytes();
-        change(&mut capacity);
-        if capacity.bytes() != before {
-            self.cache.clone().set_capacity(capacity.bytes());
-        }
+        self.cache.clone().set_capacity(bytes.max(LEAST_BLOCK_BYTES).min(self.max_cache_bytes));
     }
 }
 
@@ -244,15 +281,15 @@ mod tests {
     }
 
     #[test]
-    fn write_buffers_evict_no_blocks() {
-        let (state, raft) = (TempDir::new().unwrap(), TempDir::new().unwrap());
-        let budget = Budget::default();
-        let state = RocksEngine::open(state.path(), Kind::State, &budget).unwrap();
-        let raft = RocksEngine::open(raft.path(), Kind::Raft, &budget).unwrap();
-        fill(&state, Family::Current, 24);
-        cached_after_scan(&state, Family::Current);
-        fill(&raft, Family::Entries, 30);
-        let cached = budget.cache.get_usage() / MIB;
-        assert!(cached >= 24 + 30, "{cached} MiB");
+    fn open_files_follow_the_limit_and_the_memory() {
+        for (mebibytes, spare_files, log, state) in
+            [(4096, 0, 20, 20), (4096, 512, 64, 256), (4096, 20_000, 256, 10_000)]
+        {
+            let budget = Budget::of_member(&Shares::new(mebibytes << 20), spare_files);
+            assert_eq!((budget.log.open_files, budget.state.open_files), (log, state));
+        }
+        let small = Budget::of_member(&Shares::new(256 << 20), 1 << 20);
+        assert!(small.state.open_files < 1024);
+        assert_eq!(small.jobs, MIN_JOBS);
     }
 }

@@ -24,7 +24,8 @@ use rustix::fs::statvfs;
 use super::{
     Kind, RocksEngine,
     byte_interval::ByteInterval,
-    options::{MOST_FILES_MERGED, STATE_BUFFER_BYTES, STATE_FILES_MERGED},
+    options::{MOST_FILES_MERGED, STATE_FILES_MERGED},
+    write_buffers::STATE_BUFFER_BYTES,
 };
 use crate::{error::Fatal, storage::Family};
 

@@ -11,35 +11,6 @@ use crate::storage::{Family, Floor, floor::is_forgotten};
 const KIB: usize = 1 << 10;
 pub(super) const MIB: usize = 1 << 20;
 
-/// Maximum number of table files that a database holds open. RocksDB reopens others when they are
-/// read.
-const MAX_OPEN_FILES: i32 = 512;
-
-/// Maximum number of concurrent flushes and compactions, for a machine with two cores. RocksDB
-/// reserves a quarter of them for flushes, at least one. There must never be two concurrent
-/// flushes: the marker that proves that all writes are in table files relies on the last flush
-/// ending after all others. Both databases share the threads. A long compaction of the state leaves
-/// one thread to the log, unless other families of the state fall behind and take it.
-const BACKGROUND_JOBS: i32 = 3;
-const _: () = assert!(BACKGROUND_JOBS / 4 < 2, "two flushes at once");
-
-/// Maximum size of a write buffer of the raft database. It is several times that of the state, so
-/// that most of the raft log is truncated before a flush and is written only once. Usually it is
-/// flushed before it is full, see `truncation`.
-const LOG_BUFFER_BYTES: usize = 64 * MIB;
-
-/// Maximum size of a write buffer of the state's families, which are flushed together. The larger a
-/// buffer is, the more often a lookup in it misses the processor's caches.
-pub(super) const STATE_BUFFER_BYTES: usize = 16 * MIB;
-
-/// Number of write buffers per family of the raft database, the active one included, before writes
-/// stall.
-const LOG_BUFFERS: i32 = 4;
-
-/// Number of write buffers per family of the state database, the active one included, before writes
-/// stall.
-const STATE_BUFFERS: i32 = 10;
-
 /// Number of flushed files of a state family that trigger a compaction. They hold about as many
 /// bytes as RocksDB's default number of files, 4, would with write buffers of 32 MiB.
 pub(super) const STATE_FILES_MERGED: i32 = 10;
@@ -111,6 +82,10 @@ const LOOK_UPS_CACHED_OF: u32 = 16;
 /// write-ahead log is synced.
 const WRITE_BACK_BYTES: u64 = MIB as u64;
 
+/// Divisor of the size of a write buffer, and so of a flushed file, for the bytes that a compaction
+/// reads ahead in each file.
+const READ_AHEAD_PART: usize = 32;
+
 /// Rate limit of the flushes and compactions of a database, in bytes per second. RocksDB limits
 /// them to a twentieth of it for as long as that is enough, because a disk that receives a whole
 /// write buffer at once has no time for the raft log. RocksDB raises the limit by only 5 % each
@@ -174,9 +149,15 @@ pub(super) fn database_options(kind: Kind, budget: &Budget) -> Options {
     options.set_atomic_flush(true);
     // Each database has a single writer, for which non-concurrent inserts are faster.
     options.set_allow_concurrent_memtable_write(false);
-    options.set_write_buffer_manager(&budget.write_buffers);
-    options.set_max_open_files(MAX_OPEN_FILES);
-    options.set_max_background_jobs(BACKGROUND_JOBS);
+    let own = budget.of(kind);
+    own.buffers.configure_database(&mut options);
+    options.set_max_open_files(i32::try_from(own.open_files).unwrap_or(i32::MAX));
+    options.set_max_background_jobs(budget.jobs as i32);
+    // A merge of new records cannot run beside another one, so it is split among threads.
+    options.set_max_subcompactions(budget.jobs as u32 / 2);
+    // A compaction reads ahead in each of its files, of which there may be hundreds. In a cgroup
+    // these pages count too, and would be evicted before their use.
+    options.set_compaction_readahead_size(own.buffers.family_bytes() / READ_AHEAD_PART);
     options.set_bytes_per_sync(WRITE_BACK_BYTES);
     options.set_auto_tuned_ratelimiter(
         MAX_BACKGROUND_RATE,
@@ -218,16 +199,13 @@ pub(super) fn family_options(
         options.set_memtable_whole_key_filtering(true);
         options.set_memtable_prefix_bloom_ratio(BUFFER_BLOOM_PART);
     }
+    budget.of(kind).buffers.configure_family(&mut options);
     match kind {
         Kind::Raft => {
-            options.set_write_buffer_size(buffer_bytes(LOG_BUFFER_BYTES));
-            options.set_max_write_buffer_number(LOG_BUFFERS);
             // Most entries are truncated before compression would pay off.
             options.set_compression_type(DBCompressionType::None);
         }
         Kind::State => {
-            options.set_write_buffer_size(buffer_bytes(STATE_BUFFER_BYTES));
-            options.set_max_write_buffer_number(STATE_BUFFERS);
             options.set_level_zero_file_num_compaction_trigger(STATE_FILES_MERGED);
             options.set_level_zero_slowdown_writes_trigger(STATE_FILES_SLOW);
             options.set_level_zero_stop_writes_trigger(STATE_FILES_STOP);
@@ -266,11 +244,4 @@ pub(super) fn family_options(
         });
     }
     options
-}
-
-/// Returns a random write buffer size of at most `most` bytes. All members write the same data, and
-/// with buffers of equal size they would flush at the same time: then no quorum would have disks
-/// with time for the raft log.
-fn buffer_bytes(most: usize) -> usize {
-    rand::random_range(most / 5 * 3..=most)
 }

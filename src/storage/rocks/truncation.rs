@@ -8,8 +8,8 @@ use crate::{
     storage::{BatchOp, Family, keys},
 };
 
-/// Minimum bytes of a write buffer that is flushed before it is full. Each flush starts a new
-/// write-ahead log.
+/// Minimum bytes of a write buffer that is flushed before it is full, unless that is more than half
+/// of it. Each flush starts a new write-ahead log.
 const EARLY_FLUSH_BYTES: u64 = 16 << 20;
 
 /// A write buffer is flushed early if no more than one in this many of its entries is left.
@@ -56,7 +56,8 @@ impl RocksEngine {
     /// is the cheapest moment to free its memory.
     fn flush_if_mostly_truncated(&self, first: u64) -> Result<(), Fatal> {
         let of_buffer = |property| self.property(Family::Entries, property);
-        if of_buffer(properties::CUR_SIZE_ACTIVE_MEM_TABLE) < EARLY_FLUSH_BYTES {
+        let half_full = self.0.budget.of(self.0.kind).buffers.family_bytes() as u64 / 2;
+        if of_buffer(properties::CUR_SIZE_ACTIVE_MEM_TABLE) < EARLY_FLUSH_BYTES.min(half_full) {
             return Ok(());
         }
         // Entries have no gaps, so one lookup tells whether more than this number are left.

@@ -10,7 +10,7 @@ use super::{Effect, Replica};
 use crate::{error::Fatal, proto::LogPosition, raftlog::DurableState, storage::Engine};
 
 /// Maximum bytes read back from the log at once.
-const APPLY_CHUNK_BYTES: u64 = 16 << 20;
+const APPLY_CHUNK_BYTES: u64 = 4 << 20;
 
 /// A write in flight to the raft database.
 #[derive(Debug, Default)]

@@ -88,6 +88,9 @@ pub struct Options {
     /// Maximum bytes of entries that wait to be applied. Beyond it, proposals are refused, and
     /// committed entries stay in the log until they can be read back and applied.
     pub max_apply_bytes: usize,
+    /// Maximum bytes of commands that wait to be proposed, and of entries that wait for a quorum.
+    /// Beyond it, proposals are refused. The appends in flight to a follower follow from it.
+    pub max_replication_bytes: usize,
     /// Newest protocol version that every member is known to support, because the applied entries
     /// need it.
     pub protocol: u32,
@@ -97,7 +100,7 @@ pub struct Options {
 
 impl Options {
     /// Returns the defaults: 10 ticks per election timeout, 10,000 entries per snapshot, 1 MiB per
-    /// entry, 128 MiB waiting to be written and 64 MiB waiting to be applied.
+    /// entry, 128 MiB waiting to be written, and 64 MiB each waiting for a quorum and to be applied.
     pub fn new(id: u64, nonce: u64, seed: u64) -> Self {
         Self {
             id,
@@ -109,19 +112,23 @@ impl Options {
             max_entry_bytes: 1 << 20,
             max_persist_bytes: 128 << 20,
             max_apply_bytes: 64 << 20,
+            max_replication_bytes: 64 << 20,
             protocol: PROTOCOL.oldest(),
             guards_removals: true,
         }
     }
 
     fn raft(&self, applied: u64) -> Config {
+        // Raft reads all appends that it may send to a lagging follower into memory at once.
+        let max_inflight_msgs = (self.max_replication_bytes >> 19).clamp(16, 64);
+        let append_bytes = self.max_replication_bytes / max_inflight_msgs;
         Config {
             id: self.id,
             election_tick: self.election_ticks,
             heartbeat_tick: self.heartbeat_ticks,
             applied,
-            max_size_per_msg: ready::MAX_APPEND_BYTES as u64,
-            max_inflight_msgs: 64,
+            max_size_per_msg: append_bytes.min(ready::MAX_APPEND_BYTES) as u64,
+            max_inflight_msgs,
             check_quorum: true,
             pre_vote: true,
             // Reads are confirmed by asking the other members. A leader lease would rely on the
@@ -135,8 +142,8 @@ impl Options {
             // The replica sends the commit index itself if no other message has carried it (see
             // `announcements`).
             skip_bcast_commit: true,
-            max_uncommitted_size: 64 << 20,
-            max_committed_size_per_ready: 16 << 20,
+            max_uncommitted_size: self.max_replication_bytes as u64,
+            max_committed_size_per_ready: self.max_replication_bytes as u64 / 4,
             ..Config::default()
         }
     }
@@ -381,7 +388,11 @@ impl<E: Engine> Replica<E> {
         } else if self.persisting.is_full() || self.applying.is_full() {
             let why = "the disk does not keep up; try again later".to_owned();
             Answer::Rejected(Rejected::Overloaded(why))
-        } else if self.proposals.push(id, Queued { command, asker }) {
+        } else if self.proposals.push(
+            id,
+            Queued { command, asker },
+            self.options.max_replication_bytes,
+        ) {
             return;
         } else {
             let why = "too many requests are waiting; try again later".to_owned();

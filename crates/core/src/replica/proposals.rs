@@ -12,9 +12,6 @@ use crate::{
     replica::Answer,
 };
 
-/// Maximum bytes of commands that wait to be proposed.
-const MAX_QUEUED_BYTES: usize = 64 << 20;
-
 /// A command that waits to be proposed.
 #[derive(Debug)]
 pub(super) struct Queued {
@@ -46,10 +43,10 @@ pub(super) struct Proposals {
 }
 
 impl Proposals {
-    /// Queues a command. Returns false if too many bytes are queued.
-    pub fn push(&mut self, id: RequestId, queued: Queued) -> bool {
+    /// Queues a command. Returns false if it would take the queue beyond `max_bytes`.
+    pub fn push(&mut self, id: RequestId, queued: Queued, max_bytes: usize) -> bool {
         let bytes = queued.command.encoded_len();
-        if self.queued_bytes > 0 && self.queued_bytes + bytes > MAX_QUEUED_BYTES {
+        if self.queued_bytes > 0 && self.queued_bytes + bytes > max_bytes {
             return false;
         }
         self.queued_bytes += bytes;

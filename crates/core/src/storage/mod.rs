@@ -341,6 +341,11 @@ pub trait Engine: Reader + Clone + Send + Sync + 'static {
         false
     }
 
+    /// Returns the bytes that the state machine may use to cache the records of this database.
+    fn record_cache_bytes(&self) -> usize {
+        128 << 20
+    }
+
     /// Takes a snapshot of the current state for reading.
     fn freeze(&self) -> Self::Frozen<'_>;
 

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use super::{Paced, Pair};
 
 /// Maximum bytes of pairs sorted in memory at once.
-const RUN_BYTES: usize = 32 << 20;
+const RUN_BYTES: usize = 8 << 20;
 
 /// Maximum number of runs merged at once. Each takes a file and a buffer.
 const MAX_RUNS: usize = 64;
@@ -27,7 +27,7 @@ const PAIR_BYTES: usize = 2 * size_of::<Bytes>();
 
 /// Collects pairs in any order, and returns them in ascending order of keys.
 ///
-/// Holds about 32 MiB of pairs in memory, and the others in temporary files. These files are
+/// Holds about 8 MiB of pairs in memory, and the others in temporary files. These files are
 /// unlinked as soon as they are created, so a crash leaves none. Pairs with equal keys are all
 /// returned, in no particular order.
 #[derive(Debug)]

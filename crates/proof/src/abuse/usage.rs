@@ -15,10 +15,6 @@ use crate::{
 /// Interval between two samples.
 const LOOK: Duration = Duration::from_millis(250);
 
-/// Maximum memory of a member at any time, in MiB: the sum of the limits in the manual that the
-/// abuses here can reach.
-const MOST_MEMORY_MIB: u64 = 3 << 10;
-
 /// Maximum memory of a member after an abuse, in MiB: the databases' caches, and memory that the
 /// allocator retains.
 const MEMORY_AT_REST_MIB: u64 = 1 << 10;
@@ -33,6 +29,8 @@ const RECOVERY: Duration = Duration::from_secs(45);
 #[derive(Debug)]
 pub struct Watch {
     pids: Vec<(u64, u32)>,
+    /// Memory budget of a member in MiB.
+    budget_mib: u64,
     peaks: Arc<Peaks>,
     task: JoinHandle<()>,
 }
@@ -66,7 +64,7 @@ impl Peaks {
 
 impl Watch {
     /// Starts sampling the members of a group. All of them must be running.
-    pub fn start(group: &Group) -> Self {
+    pub fn start(group: &Group, budget_mib: u64) -> Self {
         let with_pid = group.members().iter().filter_map(|member| Some((member.id, member.pid()?)));
         let pids: Vec<_> = with_pid.collect();
         let peaks = Arc::<Peaks>::default();
@@ -80,16 +78,19 @@ impl Watch {
                 }
             }
         });
-        Self { pids, peaks, task }
+        Self { pids, budget_mib, peaks, task }
     }
 
-    /// Returns the peak since the last call, and checks it against the limit.
+    /// Returns the peak since the last call, and checks it against the budget.
     pub fn peak(&self, what: &str, figures: &Figures) -> Peak {
         let peak = std::mem::take(&mut *self.peaks.lock());
         figures.count("looks at memory and files", peak.looks);
-        if peak.memory_mib > MOST_MEMORY_MIB {
+        if peak.memory_mib > self.budget_mib {
             let memory = peak.memory_mib;
-            figures.violation(format!("{what}: a member took {memory} MiB of memory"));
+            figures.violation(format!(
+                "{what}: a member took {memory} MiB of memory, of a budget of {}",
+                self.budget_mib
+            ));
         }
         peak
     }

@@ -40,7 +40,8 @@ pub(in crate::machine) struct RecordCache<E> {
 impl<E: Engine> RecordCache<E> {
     /// Creates an empty cache.
     pub fn new(engine: E) -> Self {
-        Self { engine: IndexedReader::new(engine), records: Arc::new(CacheShards::new()) }
+        let records = Arc::new(CacheShards::new(engine.record_cache_bytes()));
+        Self { engine: IndexedReader::new(engine), records }
     }
 
     /// Creates an empty cache with at most `shard_bytes` in each shard.

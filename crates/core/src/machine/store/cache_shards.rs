@@ -12,13 +12,6 @@ use crate::proto::KeyRecord;
 /// Number of shards. Each has its own lock, so that threads seldom contend.
 const SHARDS: usize = 16;
 
-/// Maximum bytes of one shard. The cache holds all of 100,000 keys with values of 256 bytes, so
-/// that writes to them need no lookup of the previous record.
-const SHARD_BYTES: usize = (64 << 20) / SHARDS;
-
-/// Maximum number of keys in the [`MetadataCache`] of one shard.
-const SHARD_NUMBERS: usize = (4 << 20) / SHARDS;
-
 /// Approximate bytes of a cache entry beside its key and record.
 pub(in crate::machine) const ENTRY_BYTES: usize = 128;
 
@@ -101,12 +94,18 @@ impl Weighter<u64, Known> for EntryBytes {
 }
 
 impl CacheShards {
-    /// Creates an empty cache.
-    pub fn new() -> Self {
-        Self::with(SHARD_BYTES)
+    /// Creates an empty cache of at most `bytes`: half for records, and half for metadata alone.
+    pub fn new(bytes: usize) -> Self {
+        let half = bytes / SHARDS / 2;
+        Self::with_sizes(half, MetadataCache::slots_within(half))
     }
 
+    #[cfg(test)]
     pub fn with(shard_bytes: usize) -> Self {
+        Self::with_sizes(shard_bytes, 1 << 18)
+    }
+
+    fn with_sizes(shard_bytes: usize, metadata_slots: usize) -> Self {
         let shard = || Shard {
             known: Cache::with(
                 shard_bytes / (2 * ENTRY_BYTES),
@@ -115,7 +114,7 @@ impl CacheShards {
                 DefaultHashBuilder::default(),
                 Default::default(),
             ),
-            numbers: MetadataCache::new(SHARD_NUMBERS),
+            numbers: MetadataCache::new(metadata_slots),
         };
         let shards = std::array::from_fn(|_| Mutex::new(shard()));
         Self { shards, hasher: DefaultHashBuilder::default(), checker: RandomState::new() }
@@ -263,7 +262,7 @@ mod tests {
 
     #[test]
     fn many_keys_are_cached_until_the_cache_is_cleared() {
-        let records = CacheShards::new();
+        let records = CacheShards::new(128 << 20);
         let keys = || (0..100_000_u32).map(u32::to_be_bytes);
         let value = Bytes::from(vec![7; 256]);
         keys().for_each(|key| records.remember(&key, Some(&value[..])));
@@ -274,7 +273,7 @@ mod tests {
 
     #[test]
     fn large_records_are_cached_without_their_value() {
-        let records = CacheShards::new();
+        let records = CacheShards::new(128 << 20);
         let record = |mod_revision, bytes| {
             let value = Bytes::from(vec![7; bytes]);
             KeyRecord { create_revision: 3, mod_revision, value, ..KeyRecord::default() }
@@ -294,7 +293,7 @@ mod tests {
 
     #[test]
     fn a_record_is_not_cached_if_its_condition_fails() {
-        let records = CacheShards::new();
+        let records = CacheShards::new(128 << 20);
         records.remember(b"a", None);
         records.remember_if(b"a", Some(b"1"), || false);
         assert_eq!(records.get(b"a"), Some(None));

@@ -72,6 +72,11 @@ impl MetadataCache {
         Self { entries: Vec::new(), taken: 0, most }
     }
 
+    /// Returns the largest power of two of slots that fit into `bytes`, at least one.
+    pub fn slots_within(bytes: usize) -> usize {
+        1 << (bytes / size_of::<Entry>()).max(1).ilog2()
+    }
+
     /// Caches the record of a key. Removes the key if its metadata is too long.
     pub fn remember(&mut self, hash: u64, check: u64, record: &[u8]) {
         let Some(row) = around_value(record).and_then(|(head, tail)| row(head, tail)) else {
