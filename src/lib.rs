@@ -96,7 +96,7 @@
 //! renews a lease in memory if the next leader would give the lease its full time anyway. Otherwise
 //! the renewal goes through the log. To end a lease, the leader proposes a command that names its
 //! term and the last renewal that it saw. The command has no effect after a later renewal or under
-//! a later leader.
+//! a later leader. Behind a long entry, a renewal is answered as soon as it is committed.
 //!
 //! # Why there are two databases
 //!

@@ -294,7 +294,9 @@ fn to_response(answer: Answer) -> forward_response::Result {
         Answer::Outcome(outcome) => Response::Outcome(outcome),
         Answer::Led => Response::Done(crate::proto::Unit {}),
         Answer::NotLeader(leader) => Response::NotLeader(leader),
-        Answer::Readable => Response::Unknown("reads are not forwarded".to_owned()),
+        Answer::Readable | Answer::Renewed(_) => {
+            Response::Unknown("reads and renewals are not forwarded".to_owned())
+        }
         Answer::Rejected(rejected) => match rejected {
             Rejected::NotApplied(why) => Response::NotApplied(why),
             Rejected::Unknown(why) => Response::Unknown(why),

@@ -166,6 +166,7 @@ impl Check {
             | Mutant::LeadDespiteCorruption
             | Mutant::ForgetWhatWasHeard
             | Mutant::ProposeUnknown
+            | Mutant::RenewPastRevocation
             | Mutant::NoFlowControl => Self::ReplicaScripts,
             Mutant::ServeBesideRival
             | Mutant::YieldWithoutQuorum

@@ -252,6 +252,8 @@ mutants! {
     KeepFormerClocks,
     /// A lease with a checkpointed remaining time is renewed only in memory.
     RenewAfterCheckpoint,
+    /// A keep-alive is answered from the applied state although a later entry ends its lease.
+    RenewPastRevocation,
     /// A lease is renewed only in memory although its expiry may already be in the log.
     RenewDespiteExpiry,
 }

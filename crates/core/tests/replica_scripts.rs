@@ -20,7 +20,7 @@ use goldenscript::Context;
 use metastore_core::{
     proto::{
         AddMember, BindIncarnation, LogPosition, PromoteMember, PublishMember, Put, RemoveMember,
-        SetAlarm, command::Op, etcdserverpb::AlarmType,
+        RevokeLease, SetAlarm, command::Op, etcdserverpb::AlarmType,
     },
     replica::{Event, Options},
 };
@@ -81,6 +81,7 @@ scripts! {
     reads
     remove_leader
     remove_member
+    renewals
     restart
     shorten
     single_voter
@@ -133,6 +134,10 @@ enum Step {
     },
     /// Requests reads that arrive together.
     Read(u64, Option<u64>),
+    /// Proposes to revoke a lease.
+    Revoke(u64, i64),
+    /// Renews leases without a wait for the state machine. Example: renew 1 7 8
+    Renew(u64, #[arg(optional)] Vec<i64>),
     /// Adds a member through the node named first. Example: add 1 4 learner=true
     Add {
         node: u64,
@@ -253,6 +258,7 @@ impl Runner {
             Step::Campaign(node) => cluster.campaign(*node),
             Step::Read(node, count) => cluster.read(*node, count.unwrap_or(1)),
             Step::Transfer(node, to) => cluster.transfer(*node, *to),
+            Step::Renew(node, leases) => cluster.renew(*node, leases),
             Step::Cancel(node, name) => cluster.cancel(*node, name),
             Step::Speaks(node, member, newest) => {
                 cluster.handle(*node, Event::Speaks { member: *member, newest: *newest })
@@ -328,6 +334,7 @@ impl Runner {
             }
             Step::Promote(node, id) => (node, Op::PromoteMember(PromoteMember { id: *id })),
             Step::Remove(node, id) => (node, Op::RemoveMember(RemoveMember { id: *id })),
+            Step::Revoke(node, id) => (node, Op::RevokeLease(RevokeLease { id: *id })),
             Step::Accuse(node, id) => (node, corrupt(*id, true)),
             Step::Clear(node, id) => (node, corrupt(*id, false)),
             Step::Forge { kind, from, to, term, at, entries, commit } => {

@@ -118,6 +118,7 @@ impl LeasePump {
             match effect {
                 Effect::Confirm(round) => self.confirm(round),
                 Effect::Propose(number, op) => self.propose(number, op),
+                Effect::Renew(number, leases) => self.renew(number, leases),
                 Effect::Reply(ticket, reply) => {
                     if let Some(asker) = self.askers.remove(&ticket) {
                         // The caller may have given up.
@@ -177,6 +178,26 @@ impl LeasePump {
             Event::Resolved(number, fate)
         };
         self.under_way.push(resolved.boxed());
+    }
+
+    /// Proposes a shortcut. Once it is committed, reads the leases that it has settled.
+    fn renew(&self, number: u64, leases: Vec<i64>) {
+        let running = Arc::clone(&self.running);
+        let handle = self.handle.clone();
+        let deadline = self.deadline();
+        let renewed = async move {
+            let event = |id| replica::Event::Renew(id, leases);
+            let answer = running.waiters.ask(&running.inbox, deadline, event).await;
+            let Answer::Renewed(settled) = answer else { return Event::NotRenewed(number) };
+            let view = running.view.read().view.clone();
+            let read = move || settled.into_iter().map(|id| Ok((id, view.lease(id)?))).collect();
+            let records = tokio::task::spawn_blocking(read).await.ok();
+            match records.and_then(|records| handle.report(records)) {
+                Some(records) => Event::Renewed(number, records),
+                None => Event::NotRenewed(number),
+            }
+        };
+        self.under_way.push(renewed.boxed());
     }
 
     /// Reads all leases. Ticks are lost and questions wait in the meantime.

@@ -1,5 +1,7 @@
 //! Inputs and outputs of a lease keeper.
 
+use std::collections::BTreeMap;
+
 use crate::{
     error::Rejected,
     machine::LeaseChange,
@@ -52,6 +54,12 @@ pub enum Event {
     Lost,
     /// Outcome of a proposal.
     Resolved(u64, Fate),
+    /// The renewal of this shortcut is committed. Holds the leases that no entry before it, unless
+    /// applied, grants or ends. Their records were read after that was found; a lease that does
+    /// not exist has none.
+    Renewed(u64, BTreeMap<i64, Option<LeaseRecord>>),
+    /// The renewal of this shortcut is not known to be committed.
+    NotRenewed(u64),
 }
 
 /// Kinds of requests about a lease.
@@ -88,6 +96,10 @@ pub enum Effect {
     /// Propose this command on this member and nowhere else. Then report [`Event::Resolved`] under
     /// this number.
     Propose(u64, Op),
+    /// Propose a renewal of these leases as a shortcut, on this member and nowhere else. Then report
+    /// [`Event::Renewed`] or [`Event::NotRenewed`] under this number, without a wait for the state
+    /// machine.
+    Renew(u64, Vec<i64>),
     /// Answer a request.
     Reply(u64, Reply),
 }

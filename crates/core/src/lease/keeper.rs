@@ -5,12 +5,15 @@ use std::{collections::BTreeMap, time::Duration};
 use super::{
     EXPIRED_PER_SECOND, Effect, Event, Fate, MAX_BATCH, Question, Reply,
     requests::{Asked, Requests, Round},
-    table::Table,
+    table::{Table, full_time},
     time::Scale,
 };
 use crate::{
     error::Rejected,
-    proto::{CheckpointLeases, ExpireLeases, LeaseRenewal, LeaseTime, RenewLeases, command::Op},
+    proto::{
+        CheckpointLeases, ExpireLeases, LeaseRecord, LeaseRenewal, LeaseTime, RenewLeases,
+        command::Op,
+    },
 };
 
 /// Configuration of a keeper.
@@ -50,6 +53,14 @@ struct LeaseProposal {
     leases: Vec<LeaseRenewal>,
 }
 
+/// A renewal in flight that is reported when it is committed.
+#[derive(Debug)]
+struct Shortcut {
+    proposal: u64,
+    /// Keep-alives that arrived before it was proposed, in their order.
+    asked: Vec<Asked>,
+}
+
 /// Tracks the remaining time of every lease on the leader. See the module's documentation.
 #[derive(Debug)]
 pub struct Keeper {
@@ -60,16 +71,21 @@ pub struct Keeper {
     /// The term in which this member leads.
     term: Option<u64>,
     phase: Phase,
+    /// Tick at which the term began.
+    leads_since: u64,
     /// Log index at which the leases were read.
     loaded: u64,
     table: Table,
     requests: Requests,
-    /// Number of the last round, read or proposal.
+    /// Number of the last request, round, read or proposal.
     last_number: u64,
     // At most one proposal of each kind is in flight, so that the log sets the pace.
     renewing: Option<RenewalProposal>,
     expiring: Option<LeaseProposal>,
     checkpointing: Option<LeaseProposal>,
+    shortcut: Option<Shortcut>,
+    /// Number of the last request for which a shortcut was committed.
+    shortcut_upto: u64,
     /// Tick before which nothing that failed is tried again.
     retry_at: u64,
     /// Tick of the last checkpoint.
@@ -92,6 +108,7 @@ impl Keeper {
             now: 0,
             term: None,
             phase: Phase::Idle,
+            leads_since: 0,
             loaded: 0,
             table: Table::new(scale),
             requests: Requests::default(),
@@ -99,6 +116,8 @@ impl Keeper {
             renewing: None,
             expiring: None,
             checkpointing: None,
+            shortcut: None,
+            shortcut_upto: 0,
             retry_at: 0,
             checkpointed_at: 0,
             expiry_budget: 0,
@@ -116,7 +135,8 @@ impl Keeper {
             }
             Event::Leads(term) => self.leads(term, effects),
             Event::Ask { ticket, id, question } => {
-                self.ask(Asked { ticket, id, question }, effects);
+                let number = self.next_number();
+                self.ask(Asked { number, arrived: self.now, ticket, id, question }, effects);
             }
             Event::Confirmed(round) => self.confirmed(round, effects),
             Event::Unconfirmed(round, why) => self.unconfirmed(round, &why, effects),
@@ -140,6 +160,12 @@ impl Keeper {
                 }
             }
             Event::Resolved(proposal, fate) => self.resolved(proposal, fate, effects),
+            Event::Renewed(proposal, leases) => self.end_shortcut(proposal, &leases, effects),
+            Event::NotRenewed(proposal) => {
+                if self.shortcut.take_if(|shortcut| shortcut.proposal == proposal).is_some() {
+                    self.retry_at = self.now + 1;
+                }
+            }
         }
     }
 
@@ -155,6 +181,7 @@ impl Keeper {
             }
             Phase::Opening(_) | Phase::Loading(_) => {}
         }
+        self.begin_shortcut(effects);
     }
 
     fn next_number(&mut self) -> u64 {
@@ -175,6 +202,8 @@ impl Keeper {
         }
         self.expiring = None;
         self.checkpointing = None;
+        self.shortcut = None;
+        self.leads_since = self.now;
         self.grace_until = 0;
         self.grace_given = false;
         self.retry_at = self.now;
@@ -318,6 +347,53 @@ impl Keeper {
             asked.into_iter().map(|(id, asked)| (id, (self.table.renewal(id), asked))).collect();
         self.renewing = Some(RenewalProposal { proposal, leases });
         effects.push(Effect::Propose(proposal, Op::RenewLeases(RenewLeases { ids })));
+    }
+
+    /// Returns whether something has waited for so long that the state machine may be busy.
+    fn is_overdue(&self) -> bool {
+        let is_opening = matches!(self.phase, Phase::Idle | Phase::Opening(_));
+        let since = if is_opening { Some(self.leads_since) } else { self.requests.waiting_since() };
+        // One tick may come at once, so it takes two to know that any time has passed.
+        let patience = (self.election_ticks / 3).max(2);
+        since.is_some_and(|since| self.now - since >= patience)
+    }
+
+    /// Proposes a shortcut for the keep-alives that had none yet, if the ordinary way is overdue.
+    fn begin_shortcut(&mut self, effects: &mut Vec<Effect>) {
+        if self.shortcut.is_some() || self.now < self.retry_at || !self.is_overdue() {
+            return;
+        }
+        let (asked, leases) = self.requests.keep_alives_after(self.shortcut_upto, MAX_BATCH);
+        if asked.is_empty() {
+            return;
+        }
+        let proposal = self.next_number();
+        self.shortcut = Some(Shortcut { proposal, asked });
+        effects.push(Effect::Renew(proposal, leases.into_iter().collect()));
+    }
+
+    /// Answers the keep-alives of a committed shortcut. Those for other leases than these go on
+    /// waiting for the state machine.
+    fn end_shortcut(
+        &mut self,
+        proposal: u64,
+        leases: &BTreeMap<i64, Option<LeaseRecord>>,
+        effects: &mut Vec<Effect>,
+    ) {
+        let Some(shortcut) = self.shortcut.take_if(|shortcut| shortcut.proposal == proposal) else {
+            return;
+        };
+        for asked in shortcut.asked {
+            self.shortcut_upto = asked.number;
+            // Only a keep-alive that still waits has kept expiries and checkpoints from its lease.
+            if let Some(record) = leases.get(&asked.id)
+                && self.requests.is_open(&asked)
+            {
+                self.table.prolong(asked.id, self.now);
+                self.requests.answer(asked, Reply::Lease(full_time(record.as_ref())), effects);
+            }
+        }
+        self.requests.forget_answered();
     }
 
     /// Proposes a checkpoint: the remaining time of leases that were not renewed for a while. There

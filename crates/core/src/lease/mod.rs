@@ -17,6 +17,9 @@
 //!   without a leader, plus at most the time since the lease's last checkpoint. The first
 //!   checkpoint comes after half the TTL or 60 s, whichever is less. Further ones come after an
 //!   eighth of the TTL, at least 1 s and at most 60 s.
+//! * **Not behind a long entry.** While the state machine is busy, as with a large deletion, a
+//!   keep-alive waits for a third of an election timeout and one commit. The exception is a lease
+//!   that an entry which is not applied yet grants or ends.
 //!
 //! # Time
 //!
@@ -56,6 +59,16 @@
 //! the leader", and the request goes on to the new leader. Renewal is idempotent, so a second one
 //! does no harm. None of this assumes any time between two leaders: the next one may be elected
 //! right after the round, without an election timeout.
+//!
+//! *Keep-alive and a long entry.* Rounds, proposals and the start of a term all end only when the
+//! state machine has caught up. Once one of them is overdue, waiting keep-alives also take a
+//! *shortcut*: a `RenewLeases` that is proposed after their arrival and reported when it is
+//! committed. The report covers the leases that no entry between the applied state and the renewal
+//! [grants or ends](granted_or_ended), with their records from that state or a later one. Such a
+//! lease exists at the renewal if it exists in the state. It gets its full TTL when the renewal is
+//! applied, under whichever leader, and every expiry or checkpoint that follows with an older
+//! `renewal` is void. The shortcut needs no table, so a new leader can take it at once. A request
+//! stays on its ordinary way meanwhile, and gets the answer that comes first.
 //!
 //! *Keep-alive and expiry.* While a keep-alive waits, its lease is not proposed for expiry, however
 //! late the answer is. If the expiry was proposed before the request arrived, the renewal follows
@@ -100,6 +113,7 @@
 //! renewal that moves the deadline leaves the entry where it is, to be moved when its turn comes.
 //! Every batch, round and queue is bounded by a constant of this module.
 
+mod entries;
 mod event;
 mod keeper;
 mod requests;
@@ -110,6 +124,7 @@ mod time;
 #[cfg(test)]
 mod tests;
 
+pub use entries::granted_or_ended;
 pub use event::{Effect, Event, Fate, Question, Reply};
 pub use keeper::{Keeper, Options};
 pub use requests::MAX_WAITING;

@@ -1,6 +1,6 @@
 //! Client requests that wait for an answer, each in exactly one stage.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Effect, Question, Reply};
 
@@ -16,6 +16,10 @@ const MAX_ROUNDS: usize = 4;
 /// A client's request about a lease.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Asked {
+    /// Position in the order of arrival.
+    pub number: u64,
+    /// Tick of the arrival.
+    pub arrived: u64,
     pub ticket: u64,
     pub id: i64,
     pub question: Question,
@@ -40,16 +44,17 @@ pub(super) struct Requests {
     to_renew: BTreeMap<i64, Vec<Asked>>,
     /// Number of keep-alives that wait for each lease, in any stage.
     renewing: BTreeMap<i64, usize>,
-    waiting: usize,
+    /// The requests of all stages that have no answer yet, by number.
+    open: BTreeMap<u64, Asked>,
 }
 
 impl Requests {
     /// Queues a request. Returns false if too many are waiting.
     pub fn push(&mut self, asked: Asked) -> bool {
-        if self.waiting >= MAX_WAITING {
+        if self.open.len() >= MAX_WAITING {
             return false;
         }
-        self.waiting += 1;
+        self.open.insert(asked.number, asked);
         if asked.question == Question::KeepAlive {
             *self.renewing.entry(asked.id).or_default() += 1;
         }
@@ -111,9 +116,46 @@ impl Requests {
         }
     }
 
-    /// Answers a request.
+    /// Returns the tick since which the oldest request or round has waited.
+    pub fn waiting_since(&self) -> Option<u64> {
+        let arrived = self.open.values().next().map(|asked| asked.arrived);
+        let begun = self.rounds.values().next().map(|round| round.begun);
+        arrived.into_iter().chain(begun).min()
+    }
+
+    /// Returns the first keep-alives after the request `number`, for at most `limit` leases, and
+    /// these leases. The keep-alives stay in their stages.
+    pub fn keep_alives_after(&self, number: u64, limit: usize) -> (Vec<Asked>, BTreeSet<i64>) {
+        let mut leases = BTreeSet::new();
+        let later = self.open.range(number + 1..).map(|(_, asked)| *asked);
+        let keep_alives = later.filter(|asked| asked.question == Question::KeepAlive);
+        let fits = |asked: &Asked| {
+            let fits = leases.len() < limit;
+            leases.extend(fits.then_some(asked.id));
+            fits
+        };
+        (keep_alives.take_while(fits).collect(), leases)
+    }
+
+    /// Removes the requests from their stages that a shortcut has answered.
+    pub fn forget_answered(&mut self) {
+        let rounds = self.rounds.values_mut().map(|round| &mut round.asked);
+        for stage in rounds.chain(self.to_renew.values_mut()).chain([&mut self.queued]) {
+            stage.retain(|asked| self.open.contains_key(&asked.number));
+        }
+        self.to_renew.retain(|_, asked| !asked.is_empty());
+    }
+
+    /// Returns whether a request has no answer yet.
+    pub fn is_open(&self, asked: &Asked) -> bool {
+        self.open.contains_key(&asked.number)
+    }
+
+    /// Answers a request, unless it has an answer.
     pub fn answer(&mut self, asked: Asked, reply: Reply, effects: &mut Vec<Effect>) {
-        self.waiting = self.waiting.saturating_sub(1);
+        if self.open.remove(&asked.number).is_none() {
+            return;
+        }
         if asked.question == Question::KeepAlive
             && let Some(count) = self.renewing.get_mut(&asked.id)
         {
@@ -135,6 +177,6 @@ impl Requests {
 
     #[cfg(test)]
     pub fn waiting(&self) -> (usize, usize) {
-        (self.waiting, self.renewing.values().sum())
+        (self.open.len(), self.renewing.values().sum())
     }
 }

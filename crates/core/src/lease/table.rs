@@ -58,6 +58,15 @@ impl Lease {
     }
 }
 
+/// Returns the time of a lease right after its renewal. A lease without a record does not exist.
+pub(super) fn full_time(record: Option<&LeaseRecord>) -> LeaseTime {
+    record.map_or_else(LeaseTime::default, |record| LeaseTime {
+        exists: true,
+        granted_ttl_s: record.ttl_s,
+        remaining_s: record.ttl_s,
+    })
+}
+
 /// All leases, each with a deadline.
 #[derive(Debug)]
 pub(super) struct Table {
@@ -147,14 +156,19 @@ impl Table {
     /// Gives a lease its full TTL from now on, if that needs no entry in the log. Returns false if
     /// it does, and `None` if there is no such lease.
     pub fn renew(&mut self, id: i64, now: u64) -> Option<bool> {
-        let lease = self.leases.get_mut(&id)?;
-        if !lease.is_whole() {
-            return Some(false);
+        let is_whole = self.leases.get(&id)?.is_whole();
+        if is_whole {
+            self.prolong(id, now);
         }
+        Some(is_whole)
+    }
+
+    /// Gives a lease its full TTL from now on. The caller knows that the next leader would, too.
+    pub fn prolong(&mut self, id: i64, now: u64) {
+        let Some(lease) = self.leases.get_mut(&id) else { return };
         let due = now.saturating_add(self.scale.ticks(lease.record.ttl_s));
         lease.due = due.max(lease.due);
         self.plan(id);
-        Some(true)
     }
 
     /// Returns the current `renewal` of a lease.
@@ -164,11 +178,7 @@ impl Table {
 
     /// Returns the time of a lease right after its renewal.
     pub fn full_time(&self, id: i64) -> LeaseTime {
-        self.leases.get(&id).map_or_else(LeaseTime::default, |lease| LeaseTime {
-            exists: true,
-            granted_ttl_s: lease.record.ttl_s,
-            remaining_s: lease.record.ttl_s,
-        })
+        full_time(self.leases.get(&id).map(|lease| &lease.record))
     }
 
     /// Returns the remaining time of a lease at `now`.

@@ -51,6 +51,9 @@ pub enum Answer {
     Outcome(Outcome),
     /// Local state is recent enough to serve the read.
     Readable,
+    /// The renewal is committed. Holds those of its leases that no entry before it, unless applied,
+    /// grants or ends.
+    Renewed(Vec<i64>),
     /// The requested member is the leader.
     Led,
     /// The request was not proposed, because this member does not lead. Holds the leader's id, or 0

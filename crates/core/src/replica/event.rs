@@ -32,6 +32,9 @@ pub enum Event {
     ReadKeys(RequestId),
     /// A poll [has passed](Poll::passes), so its reads may be served.
     PollPassed(Poll),
+    /// Renew these leases through the log. Answered exactly once, without a wait for the state
+    /// machine.
+    Renew(RequestId, Vec<i64>),
     /// Send the commit index to followers. Due when the last event was a moment ago and the replica
     /// [has something to announce](super::Replica::is_to_announce).
     Announce,

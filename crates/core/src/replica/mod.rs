@@ -25,6 +25,7 @@ mod proposals;
 mod quorum;
 mod reads;
 mod ready;
+mod renewals;
 mod snapshots;
 mod status;
 mod succession;
@@ -64,6 +65,7 @@ use pacing::Pacing;
 use peer_durability::PeerDurability;
 use proposals::{Proposals, Queued};
 use reads::{Read, Reads};
+use renewals::Renewals;
 use snapshots::Snapshots;
 
 /// Configuration of a replica.
@@ -91,6 +93,8 @@ pub struct Options {
     /// Maximum bytes of commands that wait to be proposed, and of entries that wait for a quorum.
     /// Beyond it, proposals are refused. The appends in flight to a follower follow from it.
     pub max_replication_bytes: usize,
+    /// Bytes of old entries that are read for one purpose between two calls of `flush`.
+    pub max_reread_bytes: u64,
     /// Newest protocol version that every member is known to support, because the applied entries
     /// need it.
     pub protocol: u32,
@@ -113,6 +117,7 @@ impl Options {
             max_persist_bytes: 128 << 20,
             max_apply_bytes: 64 << 20,
             max_replication_bytes: 64 << 20,
+            max_reread_bytes: 4 << 20,
             protocol: PROTOCOL.oldest(),
             guards_removals: true,
         }
@@ -171,6 +176,7 @@ pub struct Replica<E: Engine> {
     proposals: Proposals,
     reads: Reads,
     pacing: Pacing,
+    renewals: Renewals,
     /// Index to apply before this member's answer to a poll counts; see `early_reads`.
     fence: u64,
     membership: Membership,
@@ -226,6 +232,7 @@ impl<E: Engine> Replica<E> {
             proposals: Proposals::default(),
             reads: Reads::new(options.id, options.nonce),
             pacing: Pacing::default(),
+            renewals: Renewals::default(),
             fence: node.raft.raft_log.last_index(),
             membership: Membership::default(),
             handover: Handover::default(),
@@ -270,6 +277,7 @@ impl<E: Engine> Replica<E> {
             Event::Read(id) => self.read(Read { id, may_be_early: false }, effects),
             Event::ReadKeys(id) => self.read(Read { id, may_be_early: true }, effects),
             Event::PollPassed(poll) => self.release_polled(poll, effects),
+            Event::Renew(id, leases) => self.renew(id, leases, effects),
             Event::TransferLeader(id, target) => self.transfer_leader(id, target, effects),
             Event::Cancel(id) => self.cancel(&id, effects),
             Event::Persisted(number) => self.persisted(number, effects),
@@ -312,6 +320,7 @@ impl<E: Engine> Replica<E> {
             self.pump(effects)?;
         }
         self.hand_out_deferred(effects)?;
+        self.settle_renewals(effects)?;
         self.want_snapshot(effects);
         self.settle_transfers(effects);
         Ok(())
@@ -456,7 +465,7 @@ impl<E: Engine> Replica<E> {
             Some(Rejected::NotApplied(why))
         } else {
             let waiting = self.membership.cancel(id).or_else(|| self.handover.cancel(id));
-            waiting.or_else(|| self.proposals.cancel(id))
+            waiting.or_else(|| self.renewals.cancel(id)).or_else(|| self.proposals.cancel(id))
         };
         if let Some(rejected) = rejected {
             effects.push(Effect::Answer(*id, Answer::Rejected(rejected)));
@@ -568,6 +577,7 @@ impl<E: Engine> Replica<E> {
                 "this member was removed from the cluster before it learned the outcome".to_owned();
             effects.push(Effect::Answer(id, Answer::Rejected(Rejected::Unknown(why))));
         }
+        self.renewals.abandon(effects);
         effects.push(Effect::Removed);
     }
 
@@ -576,6 +586,7 @@ impl<E: Engine> Replica<E> {
         let id = match event {
             Event::Propose(command) | Event::ProposeFor(_, command) => command.id,
             Event::Read(id) | Event::ReadKeys(id) | Event::TransferLeader(id, _) => Some(*id),
+            Event::Renew(id, _) => Some(*id),
             _ => None,
         };
         effects.extend(id.map(|id| Effect::Answer(id, removed())));

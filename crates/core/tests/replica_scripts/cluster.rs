@@ -280,6 +280,11 @@ impl Cluster {
         self.handle(id, Event::TransferLeader(request, to))
     }
 
+    pub fn renew(&mut self, id: u64, leases: &[i64]) -> Answer {
+        let request = self.request(id, "k");
+        self.handle(id, Event::Renew(request, leases.to_vec()))
+    }
+
     pub fn cancel(&mut self, id: u64, name: &str) -> Answer {
         let at = self.names.iter().position(|known| known == name).ok_or("no such request")?;
         let request =

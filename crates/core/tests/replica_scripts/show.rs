@@ -191,6 +191,7 @@ fn answer(answer: &Answer) -> String {
     match answer {
         Answer::Outcome(outcome) => self::outcome(outcome),
         Answer::Readable => "readable".into(),
+        Answer::Renewed(leases) => format!("renewed, settles {leases:?}"),
         Answer::Led => "led".into(),
         Answer::NotLeader(0) => "not leader, and knows of none".into(),
         Answer::NotLeader(leader) => format!("not leader, {leader} is"),

@@ -6,7 +6,7 @@ use metastore_core::{
     error::Rejected,
     lease::{Effect, Event, Fate, Keeper, Options, Question, Reply},
     machine::{Changes, LeaseChange},
-    proto::LeaseRecord,
+    proto::{LeaseRecord, RenewLeases, command::Op},
     replica::{Answer, Role},
 };
 use raft::StateRole;
@@ -23,16 +23,24 @@ use super::{
 pub enum Errand {
     Round(u64),
     Proposal(u64),
+    Shortcut(u64),
 }
 
 impl Errand {
-    /// Converts the replica's answer into the keeper's event.
+    /// Converts the replica's answer into the keeper's event. The records of a shortcut are read
+    /// later.
     pub fn report(self, answer: Answer) -> Event {
         match self {
             Self::Round(round) => match answer {
                 Answer::Readable => Event::Confirmed(round),
                 Answer::Rejected(why) => Event::Unconfirmed(round, why),
                 other => Event::Unconfirmed(round, Rejected::NotApplied(format!("{other:?}"))),
+            },
+            Self::Shortcut(number) => match answer {
+                Answer::Renewed(leases) => {
+                    Event::Renewed(number, leases.into_iter().map(|id| (id, None)).collect())
+                }
+                _ => Event::NotRenewed(number),
             },
             Self::Proposal(number) => {
                 let fate = match answer {
@@ -164,7 +172,13 @@ impl Leasing {
     }
 
     /// Queues the result of a request to the replica.
-    pub fn report(&mut self, event: Event) {
+    pub fn report(&mut self, sim: &mut Sim, mut event: Event) {
+        if let Event::Renewed(_, leases) = &mut event {
+            sim.tally.add("shortcuts of keep-alives", 1);
+            for (id, record) in leases {
+                *record = self.mirror.get(id).copied();
+            }
+        }
         self.events.push(event);
     }
 
@@ -238,6 +252,11 @@ impl Node {
                 Effect::Propose(number, op) => {
                     let work = Work::Command(op, Asker::default());
                     self.run_errand(sim, Errand::Proposal(number), work);
+                }
+                Effect::Renew(number, ids) => {
+                    let work =
+                        Work::Command(Op::RenewLeases(RenewLeases { ids }), Asker::default());
+                    self.run_errand(sim, Errand::Shortcut(number), work);
                 }
                 Effect::Reply(ticket, reply) => self.lease_reply(sim, ticket, &reply),
                 Effect::Load(load) => {

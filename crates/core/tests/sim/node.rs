@@ -177,6 +177,7 @@ impl Node {
             max_entry_bytes: sim.plan.max_entry_bytes,
             max_persist_bytes: sim.plan.max_waiting_bytes,
             max_apply_bytes: sim.plan.max_waiting_bytes,
+            max_reread_bytes: sim.plan.max_waiting_bytes as u64,
             protocol: machine.protocol(),
             ..Options::new(self.id, nonce, sim.dice.number())
         };
@@ -370,7 +371,7 @@ impl Node {
         let Some(process) = &mut self.process else { return };
         let ended = std::mem::take(&mut process.requests.errands_ended);
         if !ended.is_empty() {
-            ended.into_iter().for_each(|event| process.leasing.report(event));
+            ended.into_iter().for_each(|event| process.leasing.report(sim, event));
             self.schedule_lease_pump(sim);
         }
     }

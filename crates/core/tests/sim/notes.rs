@@ -35,6 +35,7 @@ pub fn event(sim: &mut Sim, node: u64, event: &Event) {
         Event::Read(id) | Event::ReadKeys(id) => {
             sim.note("read", node, &[id.sequence], String::new)
         }
+        Event::Renew(id, ids) => sim.note("renew", node, &[id.sequence], || format!("{ids:?}")),
         Event::Cancel(id) => sim.note("cancel", node, &[id.sequence], String::new),
         Event::Unreachable(to) => sim.note("unreachable", node, &[*to], String::new),
         Event::PortRefused(of) => sim.note("port refused", node, &[*of], String::new),

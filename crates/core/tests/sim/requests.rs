@@ -177,6 +177,11 @@ impl Requests {
         self.in_replica.insert(id_of(&id), key);
         sim.tickets.insert(id_of(&id), waiter.ticket);
         match &waiter.work {
+            Work::Command(Op::RenewLeases(renew), _)
+                if matches!(waiter.origin, Origin::Keeper(Errand::Shortcut(_))) =>
+            {
+                Event::Renew(id, renew.ids.clone())
+            }
             Work::Command(op, Asker { caller, .. }) => {
                 let (op, caller) = (Some(op.clone()), caller.clone());
                 let command = Command { id: Some(id), op, caller };
@@ -382,7 +387,7 @@ fn end(sim: &mut Sim, work: &Work, ticket: Ticket, answer: Answer, read: ReadLoc
                 Answer::Led => AdminEnd::Led,
                 Answer::Rejected(Rejected::Unknown(_)) => AdminEnd::Unknown,
                 Answer::Rejected(why) => AdminEnd::Refused(why.to_string()),
-                answer @ (Answer::Readable | Answer::NotLeader(_)) => {
+                answer @ (Answer::Readable | Answer::Renewed(_) | Answer::NotLeader(_)) => {
                     panic!("{work:?} was answered with {answer:?}")
                 }
             };

@@ -134,7 +134,7 @@ fn while_a_keep_alive_waits_its_lease_does_not_expire() {
     let ticket = rig.keep_alive(7);
     let round = rig.confirm();
     rig.seconds(10);
-    rig.nothing();
+    assert!(matches!(rig.take()[..], [Effect::Renew(..)]), "only a shortcut is proposed");
     rig.handle(Event::Confirmed(round));
     assert_eq!(rig.reply(ticket), alive(1));
     rig.ticks(TICKS_A_SECOND + SLACK_TICKS - 1);

@@ -12,8 +12,9 @@ use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 use super::*;
 use crate::{
     error::Rejected,
+    lease::granted_or_ended,
     machine::{StateMachine, command},
-    proto::{Command, Founder, FoundingRecord, GrantLease, RequestId, RevokeLease},
+    proto::{Command, Founder, FoundingRecord, GrantLease, RenewLeases, RequestId, RevokeLease},
     storage::memory::MemoryEngine,
 };
 
@@ -37,6 +38,7 @@ struct Proposal {
     number: u64,
     op: Op,
     stage: Stage,
+    is_shortcut: bool,
 }
 
 /// Numbers of rounds, each with its read index once the round is confirmed.
@@ -87,6 +89,7 @@ struct Seen {
     elections: u64,
     absent: u64,
     void: u64,
+    shortcuts: u64,
 }
 
 struct World {
@@ -99,6 +102,8 @@ struct World {
     leader: Option<usize>,
     term: u64,
     quorum: bool,
+    /// Tick until which no member applies anything, as during a long deletion.
+    busy_until: u64,
     tick: u64,
     /// Logical time that orders all events.
     moment: u64,
@@ -152,6 +157,7 @@ impl World {
             leader: None,
             term: 1,
             quorum: true,
+            busy_until: 0,
             tick: 0,
             moment: 0,
             lives: BTreeMap::new(),
@@ -332,6 +338,9 @@ impl World {
     }
 
     fn apply(&mut self, member: usize, most: u64) {
+        if self.tick < self.busy_until {
+            return;
+        }
         let member = &mut self.members[member];
         for _ in 0..most {
             let next = member.machine.position().index as usize - 1;
@@ -348,6 +357,7 @@ impl World {
     fn reports(&mut self, at: usize) -> Vec<Event> {
         let applied = self.members[at].machine.position().index;
         let mut events = std::mem::take(&mut self.members[at].asked);
+        self.report_shortcuts(at, &mut events);
         let dice = &mut self.dice;
         self.members[at].rounds.retain(|(round, confirmed)| {
             let readable = confirmed.is_some_and(|index| index <= applied);
@@ -364,6 +374,7 @@ impl World {
         });
         self.members[at].proposals.retain(|proposal| {
             let fate = match proposal.stage {
+                _ if proposal.is_shortcut => None,
                 Stage::Committed(index) if index <= applied => Some(Fate::Applied),
                 Stage::Lost => Some(Fate::NotApplied),
                 Stage::Queued => None,
@@ -376,6 +387,28 @@ impl World {
             told.is_none()
         });
         events
+    }
+
+    /// Reports the shortcuts that are committed or lost.
+    fn report_shortcuts(&mut self, at: usize, events: &mut Vec<Event>) {
+        let Member { proposals, machine, .. } = &mut self.members[at];
+        let has_ended = |it: &mut Proposal| {
+            it.is_shortcut && matches!(it.stage, Stage::Committed(_) | Stage::Lost)
+        };
+        for Proposal { number, op, stage, .. } in proposals.extract_if(.., has_ended) {
+            let (Stage::Committed(index), Op::RenewLeases(renew)) = (stage, op) else {
+                events.push(Event::NotRenewed(number));
+                continue;
+            };
+            let unapplied = machine.position().index + 1..index;
+            let between = self.log.iter().filter(|entry| unapplied.contains(&entry.index));
+            let unsettled: Vec<i64> =
+                between.flat_map(|entry| granted_or_ended(entry).unwrap()).collect();
+            let settled = renew.ids.into_iter().filter(|id| !unsettled.contains(id));
+            let records = settled.map(|id| (id, machine.view().lease(id).unwrap()));
+            events.push(Event::Renewed(number, records.collect()));
+            self.seen.shortcuts += 1;
+        }
     }
 
     /// Runs one turn of the member's pump.
@@ -410,7 +443,13 @@ impl World {
         match effect {
             Effect::Confirm(round) => member.rounds.push((round, None)),
             Effect::Propose(number, op) => {
-                member.proposals.push(Proposal { number, op, stage: Stage::Queued });
+                let stage = Stage::Queued;
+                member.proposals.push(Proposal { number, op, stage, is_shortcut: false });
+            }
+            Effect::Renew(number, ids) => {
+                let op = Op::RenewLeases(RenewLeases { ids });
+                let stage = Stage::Queued;
+                member.proposals.push(Proposal { number, op, stage, is_shortcut: true });
             }
             Effect::Reply(ticket, reply) => {
                 let term = member.leads.unwrap_or_default();
@@ -425,6 +464,14 @@ impl World {
                 member.keeper.flush(more);
             }
         }
+    }
+
+    fn keep_alive(&mut self, member: usize, id: i64) {
+        self.ticket += 1;
+        self.moment += 1;
+        let ticket = self.ticket;
+        self.asked.insert(ticket, Asked { id, moment: self.moment, tick: self.tick });
+        self.members[member].asked.push(Event::Ask { ticket, id, question: Question::KeepAlive });
     }
 
     fn client(&mut self) {
@@ -442,12 +489,7 @@ impl World {
             }
             4..=12 => {
                 let asked = if self.chance(0.7) { leader } else { self.dice.random_range(0..3) };
-                self.ticket += 1;
-                self.moment += 1;
-                let (ticket, question) = (self.ticket, Question::KeepAlive);
-                let asking = Asked { id, moment: self.moment, tick: self.tick };
-                self.asked.insert(ticket, asking);
-                self.members[asked].asked.push(Event::Ask { ticket, id, question });
+                self.keep_alive(asked, id);
             }
             _ => {}
         }
@@ -467,6 +509,9 @@ impl World {
         if self.chance(trouble) {
             self.quorum = !self.quorum;
         }
+        if self.chance(trouble / 2.0) {
+            self.busy_until = self.tick + self.dice.random_range(1..20);
+        }
         for _ in 0..12 {
             let at = self.dice.random_range(0..MEMBERS);
             match self.dice.random_range(0..6) {
@@ -484,22 +529,28 @@ impl World {
         }
     }
 
+    /// Runs one tick length without trouble, in which the leader does much of its work.
+    fn calm_step(&mut self, leader: usize) {
+        self.step(0.0, false);
+        for _ in 0..3 {
+            self.take_in(leader);
+            self.replicate();
+            self.apply(leader, 10);
+            self.pump(leader);
+        }
+    }
+
     /// Checks that every lease runs out with one leader, a quorum and no clients.
     fn settle(&mut self) {
         self.quorum = true;
+        self.busy_until = 0;
         self.elect(0);
         (0..MEMBERS).for_each(|at| self.learn(at));
         // The maximum TTL and the slack, and as much again for slow steps, proposals with unknown
         // outcomes and one grace period.
         let bound = 4 * (MAX_TTL_S as u64 * TICKS_A_SECOND + SLACK_TICKS);
         for _ in 0..bound {
-            self.step(0.0, false);
-            for _ in 0..3 {
-                self.take_in(0);
-                self.replicate();
-                self.apply(0, 10);
-                self.pump(0);
-            }
+            self.calm_step(0);
         }
         assert_eq!(self.oracle.view().leases().unwrap(), [], "leases that nobody renews stay");
     }
@@ -526,8 +577,47 @@ fn no_lease_expires_before_the_time_promised_to_its_client() {
         total.elections += seen.elections;
         total.absent += seen.absent;
         total.void += seen.void;
+        total.shortcuts += seen.shortcuts;
     }
-    let Seen { durable_state, expiries, renewals, checkpoints, elections, absent, void } = total;
-    let all = [durable_state, expiries, renewals, checkpoints, elections, absent, void];
+    let Seen { durable_state, expiries, renewals, checkpoints, elections, absent, void, .. } =
+        total;
+    let all =
+        [durable_state, expiries, renewals, checkpoints, elections, absent, void, total.shortcuts];
     assert!(all.iter().all(|count| *count > 20), "the model is too calm: {total:?}");
+}
+
+#[test]
+fn a_lease_is_kept_alive_behind_a_long_entry_and_across_a_change_of_the_leader() {
+    const TTL: u64 = MAX_TTL_S as u64 * TICKS_A_SECOND;
+    for seed in 0..50 {
+        let mut world = World::new(seed);
+        world.elect(0);
+        let grant = Op::GrantLease(GrantLease { id: 1, ttl_s: MAX_TTL_S });
+        world.members[0].tail.push((world.term, None, Some(grant)));
+        // So long that a checkpoint may have shortened the lease.
+        (0..TTL / 2 + seed % 4).for_each(|_| world.calm_step(0));
+        (0..MEMBERS).for_each(|at| world.apply(at, 10));
+        world.busy_until = world.tick + 10 * TTL;
+        let mut leader = 0;
+        // Like etcd's clients, the owner gives up after a TTL without an answer.
+        let mut answered_at = world.tick;
+        for step in 0..12 * TTL {
+            if step == 5 * TTL {
+                leader = 1;
+                world.elect(leader);
+                world.learn(0);
+            }
+            if step % 2 == 0 {
+                world.keep_alive(leader, 1);
+            }
+            let answers = world.seen.durable_state;
+            world.calm_step(leader);
+            if world.seen.durable_state > answers {
+                answered_at = world.tick;
+            }
+            assert!(world.tick - answered_at < TTL, "seed {seed}: no answer at step {step}");
+        }
+        assert_eq!(world.seen.expiries, 0, "seed {seed}");
+        world.settle();
+    }
 }
