@@ -224,6 +224,12 @@ pub struct Args {
     #[arg(value_parser = parse_count::<u64>, help_heading = "Storage")]
     pub snapshot_count: u64,
 
+    /// Minimum number of log entries kept behind a raft snapshot for members that lack them; by
+    /// default half of --snapshot-count, at most 5000. More are kept if the data are large.
+    #[arg(long, env = "METASTORE_SNAPSHOT_CATCHUP_ENTRIES", hide_env = true, value_name = "N")]
+    #[arg(value_parser = parse_count::<u64>, help_heading = "Storage")]
+    pub snapshot_catchup_entries: Option<u64>,
+
     /// Interval between heartbeats of the leader.
     #[arg(long, env = "METASTORE_HEARTBEAT_INTERVAL", hide_env = true, value_name = "DURATION")]
     #[arg(default_value = "100ms", value_parser = parse_duration, help_heading = "Timing")]
@@ -359,6 +365,7 @@ impl Args {
             port: self.port,
             data_dir: self.data_dir,
             snapshot_count: self.snapshot_count,
+            snapshot_catchup_entries: self.snapshot_catchup_entries,
             heartbeat_interval: self.heartbeat_interval,
             election_timeout: self.election_timeout,
             request_timeout: self.request_timeout,

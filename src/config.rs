@@ -104,6 +104,8 @@ pub struct Config {
     pub data_dir: PathBuf,
     /// Number of applied entries between two raft snapshots, at least 1.
     pub snapshot_count: u64,
+    /// Minimum number of log entries kept behind a raft snapshot, unless the default applies.
+    pub snapshot_catchup_entries: Option<u64>,
     /// Duration of one tick of raft's logical clock.
     pub heartbeat_interval: Duration,
     /// Time without a heartbeat after which a follower starts an election. Rounded down to a whole

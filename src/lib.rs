@@ -108,8 +108,9 @@
 //! install a snapshot, a member moves the received directory into place, and then writes one synced
 //! batch of the raft database that points at it.
 //!
-//! The log is truncated only up to the entries that the state database holds durably, and never
-//! past a snapshot that is being sent.
+//! The log is truncated only up to the entries that the state database holds durably. While the
+//! disk has room, it is kept behind a snapshot that is being sent, and for an absent member as long
+//! as that is [cheaper than a copy](raftlog::Retention).
 //!
 //! # How an old copy of the data is detected
 //!

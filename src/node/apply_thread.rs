@@ -31,7 +31,7 @@ use crate::{
     error::Fatal,
     machine::{AppliedBatch, Changes, StateMachine},
     proto::{Alarms, LogPosition, Outcome},
-    raftlog,
+    raftlog::{self, Space},
     replica::{Answer, Event, Restored},
     storage::rocks::RocksEngine,
     transport::{Directory, Inbox},
@@ -57,6 +57,8 @@ pub(super) enum ApplyTask {
     Apply(Vec<Entry>),
     TakeSnapshot(Made),
     DropSnapshot,
+    /// Passes sizes on to the replica, in order with the snapshots.
+    Report(Space),
     Restore(LogPosition),
 }
 
@@ -118,6 +120,7 @@ impl ApplyThread {
                     }
                     ApplyTask::TakeSnapshot(made) => self.take_snapshot(made),
                     ApplyTask::DropSnapshot => self.drop_snapshot(),
+                    ApplyTask::Report(space) => self.inbox.internal(Event::Measured(space)),
                     ApplyTask::Restore(position) => self.restore(position)?,
                 }
                 let Some(following) = next else { break };

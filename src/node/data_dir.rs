@@ -88,14 +88,12 @@ impl DataDir {
                 "check that it can be written, or name another with --data-dir",
             )
         })?;
-        if let Ok(space) = rustix::fs::statvfs(&root) {
-            let free = space.f_bavail.saturating_mul(space.f_frsize);
-            if free < MIN_FREE_BYTES {
-                return Err(Fatal::new(
-                    format!("only {} MiB are free on the disk of {}", free >> 20, root.display()),
-                    format!("free at least {} MiB and start again", MIN_FREE_BYTES >> 20),
-                ));
-            }
+        let free = free_bytes(&root);
+        if free < MIN_FREE_BYTES {
+            return Err(Fatal::new(
+                format!("only {} MiB are free on the disk of {}", free >> 20, root.display()),
+                format!("free at least {} MiB and start again", MIN_FREE_BYTES >> 20),
+            ));
         }
         Ok(Self {
             root,
@@ -108,6 +106,11 @@ impl DataDir {
     /// Sets the budget with which the databases are opened.
     pub fn with_budget(self, budget: Budget) -> Self {
         Self { budget, ..self }
+    }
+
+    /// Returns the free space on the disk of this directory.
+    pub fn free_bytes(&self) -> u64 {
+        free_bytes(&self.root)
     }
 
     pub fn open_raft(&self) -> Result<RocksEngine, Fatal> {
@@ -219,6 +222,11 @@ impl DataDir {
             .map_err(|e| Fatal::storage(format!("rename {}", dir.display()), e))?;
         sync_directory(&self.root)
     }
+}
+
+/// Returns the free space on the disk of a directory; `u64::MAX` if its file system does not tell.
+fn free_bytes(dir: &Path) -> u64 {
+    rustix::fs::statvfs(dir).map_or(u64::MAX, |space| space.f_bavail.saturating_mul(space.f_frsize))
 }
 
 /// Deletes a directory or a file, if it exists.

@@ -185,6 +185,7 @@ impl Parts {
             max_persist_bytes: queue_bytes,
             max_apply_bytes: queue_bytes,
             max_replication_bytes: queue_bytes,
+            catchup_entries: self.config.snapshot_catchup_entries,
             protocol: machine.protocol(),
             guards_removals: self
                 .config
@@ -226,6 +227,7 @@ impl Parts {
             wanted,
             databases: Arc::clone(databases),
             data_dir: self.data_dir.clone(),
+            quota: self.config.quota_backend_bytes,
             apply: apply.clone(),
             metrics: self.metrics.clone(),
             logger: self.logger.clone(),

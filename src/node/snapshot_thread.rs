@@ -29,6 +29,7 @@ use crate::{
     error::Fatal,
     machine,
     metrics::Metrics,
+    raftlog::Space,
     replica::SnapshotMade,
     storage::{
         Engine as _,
@@ -36,7 +37,7 @@ use crate::{
     },
 };
 
-/// Interval between checks whether the last snapshot occupies too much disk space.
+/// Interval between looks at the disk while no snapshot is requested.
 const LOOK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Bytes that a snapshot alone may keep on the disk, in addition to half the size of the state.
@@ -47,6 +48,8 @@ pub(super) struct SnapshotThread {
     pub wanted: Receiver<()>,
     pub databases: Arc<RwLock<Databases>>,
     pub data_dir: DataDir,
+    /// Quota of the state database in bytes; 0 means no quota.
+    pub quota: u64,
     /// Sends snapshots through the apply thread, so that they are reported in order with the
     /// applied entries.
     pub apply: Sender<ApplyTask>,
@@ -73,19 +76,25 @@ impl SnapshotThread {
                     let made = self.make()?;
                     self.metrics.snapshot_seconds.observe(begun.elapsed().as_secs_f64());
                     last = Some(made.snapshot.dir.clone());
-                    ApplyTask::TakeSnapshot(made)
+                    Some(ApplyTask::TakeSnapshot(made))
                 }
                 Err(RecvTimeoutError::Timeout) => {
-                    if last.take_if(|dir| self.keeps_much(dir)).is_none() {
-                        continue;
-                    }
-                    ApplyTask::DropSnapshot
+                    last.take_if(|dir| self.keeps_much(dir)).map(|_| ApplyTask::DropSnapshot)
                 }
                 Err(RecvTimeoutError::Disconnected) => return Ok(()),
             };
-            // If the receiver is gone, the apply thread has failed, and the node is stopping.
-            drop(self.apply.send(task));
+            for task in [ApplyTask::Report(self.space())].into_iter().chain(task) {
+                // If the receiver is gone, the apply thread has failed, and the node is stopping.
+                drop(self.apply.send(task));
+            }
         }
+    }
+
+    /// Measures the sizes that limit the log.
+    fn space(&self) -> Space {
+        let size = self.databases.read().state.size_bytes();
+        let state_bytes = if self.quota == 0 { size } else { size.min(self.quota) };
+        Space { state_bytes, free_bytes: self.data_dir.free_bytes() }
     }
 
     /// Returns whether a snapshot keeps many bytes on the disk that the state does not need.

@@ -54,6 +54,7 @@ pub fn config(id: u64, cluster: &[ClusterEntry], dir: &TempDir) -> Config {
         port: 1,
         data_dir: dir.path().to_owned(),
         snapshot_count: 10_000,
+        snapshot_catchup_entries: None,
         heartbeat_interval: Duration::from_millis(50),
         election_timeout: Duration::from_millis(500),
         request_timeout: Duration::from_secs(5),

@@ -22,6 +22,7 @@ use metastore_core::{
         AddMember, BindIncarnation, LogPosition, PromoteMember, PublishMember, Put, RemoveMember,
         RevokeLease, SetAlarm, command::Op, etcdserverpb::AlarmType,
     },
+    raftlog::Space,
     replica::{Event, Options},
 };
 use protobuf::ProtobufEnum as _;
@@ -83,6 +84,7 @@ scripts! {
     remove_member
     renewals
     restart
+    retention
     shorten
     single_voter
     slow_disk
@@ -104,6 +106,8 @@ enum Step {
         nodes: u64,
         #[arg(key)]
         snapshot_count: Option<u64>,
+        #[arg(key)]
+        catchup_entries: Option<u64>,
     },
     /// Starts a node that has no data yet. Adding it to the cluster is a separate step.
     Join(u64),
@@ -172,6 +176,8 @@ enum Step {
     Apply(u64, Option<usize>),
     /// Makes the state durable and tells the replica.
     Durable(u64),
+    /// Tells the replica the MiB of its state and of the free disk space. Example: space 1 100 5000
+    Space(u64, u64, u64),
     /// Tells the replica that the snapshot it made was deleted.
     Spare(u64),
     /// Delivers messages. Example: deliver Append from=1 to=2 count=1
@@ -249,7 +255,9 @@ impl Runner {
     fn run_step(&mut self, step: &Step) -> Answer {
         let cluster = &mut self.cluster;
         match step {
-            Step::Cluster { nodes, snapshot_count } => cluster.found(*nodes, *snapshot_count),
+            Step::Cluster { nodes, snapshot_count, catchup_entries } => {
+                cluster.found(*nodes, *snapshot_count, *catchup_entries)
+            }
             Step::Join(node) => cluster.join(*node),
             Step::Tick(node, times) => {
                 (0..times.unwrap_or(1)).try_for_each(|_| cluster.handle(*node, Event::Tick))
@@ -269,6 +277,10 @@ impl Runner {
             Step::Persist(node, count) => cluster.persist(*node, count.unwrap_or(usize::MAX)),
             Step::Apply(node, count) => cluster.apply(*node, count.unwrap_or(usize::MAX)),
             Step::Durable(node) => cluster.make_durable(*node),
+            Step::Space(node, state, free) => {
+                let space = Space { state_bytes: state << 20, free_bytes: free << 20 };
+                cluster.handle(*node, Event::Measured(space))
+            }
             Step::Spare(node) => cluster.handle(*node, Event::SnapshotDropped),
             Step::Deliver { kind, from, to, count, skip, twice } => {
                 let which = which(kind, *from, *to, *count)?;

@@ -98,7 +98,7 @@ pub(super) const FLAGS: &[Flag] = &[
     text("data-dir", ""),
     ignored(text("wal-dir", "")),
     number("snapshot-count", "10000"),
-    ignored(number("snapshot-catchup-entries", "5000")),
+    number("snapshot-catchup-entries", "5000"),
     ignored(number("max-snapshots", "5")),
     ignored(number("max-wals", "5")),
     ignored(switch("memory-mlock")),

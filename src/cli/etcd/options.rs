@@ -163,6 +163,9 @@ fn translate_limits(given: &mut Given, args: &mut Args) {
     if given.number("snapshot-count") != 0 {
         args.snapshot_count = given.number("snapshot-count");
     }
+    let flag = "snapshot-catchup-entries";
+    args.snapshot_catchup_entries =
+        given.get(flag).map(|_| given.number(flag)).filter(|it| *it != 0);
 }
 
 /// Sets the retention. A text that etcd refuses is left to metastore's own parser.
@@ -261,7 +264,8 @@ mod tests {
         let (config, warnings) = translated(
             "--auth-token-ttl=999999999 --heartbeat-interval=1 --election-timeout=50000 \
              --max-txn-ops=0 --auto-compaction-retention=1ms --corrupt-check-time=1ns \
-             --self-signed-cert-validity=500 --auth-token=simple,ttl=5m --snapshot-count=0x10",
+             --self-signed-cert-validity=500 --auth-token=simple,ttl=5m --snapshot-count=0x10 \
+             --snapshot-catchup-entries=70000",
         );
         assert_eq!(config.users.token_ttl, MAX_TOKEN_TTL);
         assert_eq!(config.users.tokens, TokenKind::Simple);
@@ -270,6 +274,7 @@ mod tests {
         assert_eq!(config.corruption_check_interval, MIN_CHECK_INTERVAL);
         assert_eq!((config.web.max_txn_ops, config.tls.validity_years), (1, 100));
         assert_eq!(config.snapshot_count, 16);
+        assert_eq!(config.snapshot_catchup_entries, Some(70_000));
         assert_eq!(warnings.lines().count(), 7, "{warnings}");
     }
 

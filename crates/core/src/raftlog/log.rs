@@ -11,7 +11,7 @@ use raft::{
 };
 
 use super::{
-    DurableState, PeerStates,
+    DurableState, PeerStates, Retention, Space,
     tail::Tail,
     writer::{Recovered, decode_entry},
 };
@@ -36,6 +36,10 @@ struct Available {
 pub struct RaftLog<E> {
     engine: E,
     tail: Tail,
+    retention: Retention,
+    /// Bytes that raft may still read from the database for followers. A `Cell`, because raft reads
+    /// through a shared reference.
+    reread_allowance: Cell<u64>,
     hard_state: HardState,
     conf_state: ConfState,
     /// The log starts after this position.
@@ -77,6 +81,12 @@ impl<E: Engine> RaftLog<E> {
         Ok(Self {
             engine,
             tail: Tail::new(recovered.last.index),
+            retention: Retention::new(
+                recovered.truncated.index,
+                recovered.last.index,
+                recovered.log_bytes,
+            ),
+            reread_allowance: Cell::new(u64::MAX),
             hard_state,
             conf_state: mutant!(
                 ForgetConfState,
@@ -102,6 +112,23 @@ impl<E: Engine> RaftLog<E> {
     /// Other entries are read from disk when needed.
     pub fn limit_cache(&mut self, cache_bytes: usize) {
         self.tail.limit(cache_bytes);
+    }
+
+    /// Lets raft read about this many bytes from the database for followers, until the next call.
+    /// Without a limit it would read its whole window for a returning member in one step, and send
+    /// no heartbeat meanwhile. It asks for the rest at the member's next answer.
+    pub fn allow_rereading(&mut self, bytes: u64) {
+        self.reread_allowance.set(bytes);
+    }
+
+    /// Returns the size of the log, and the limits for it.
+    pub fn retention(&self) -> &Retention {
+        &self.retention
+    }
+
+    /// Records the sizes that limit the log.
+    pub fn measured(&mut self, space: Space) {
+        self.retention.measured(space);
     }
 
     /// Frees the memory of the durable entries before `index`. They can still be read from disk.
@@ -153,6 +180,7 @@ impl<E: Engine> RaftLog<E> {
     pub fn append(&mut self, entries: &[Entry]) {
         if let Some(last) = entries.last() {
             self.tail.append(entries);
+            self.retention.append(last.index, encoded_bytes(entries));
             self.last_index = last.index;
         }
     }
@@ -160,6 +188,7 @@ impl<E: Engine> RaftLog<E> {
     /// Installs a received snapshot: the log starts after it.
     pub fn install(&mut self, position: LogPosition, conf_state: ConfState) {
         self.tail.reset(position.index);
+        self.retention.install(position.index);
         self.truncated = position;
         self.last_index = position.index;
         self.installed = position.index;
@@ -174,6 +203,7 @@ impl<E: Engine> RaftLog<E> {
     pub fn compact(&mut self, index: u64) -> Result<LogPosition, Fatal> {
         let position = LogPosition { index, term: self.term_at(index)? };
         self.tail.compact(index);
+        self.retention.compact(index);
         self.truncated = position;
         Ok(position)
     }
@@ -269,7 +299,7 @@ impl<E: Engine> Storage for RaftLog<E> {
         low: u64,
         high: u64,
         max_size: impl Into<Option<u64>>,
-        _context: GetEntriesContext,
+        context: GetEntriesContext,
     ) -> raft::Result<Vec<Entry>> {
         if low <= self.truncated.index {
             return Err(Error::Store(StorageError::Compacted));
@@ -277,7 +307,18 @@ impl<E: Engine> Storage for RaftLog<E> {
         if high > self.last_index + 1 {
             return Err(Error::Store(StorageError::Unavailable));
         }
-        self.read(low, high, max_size.into().unwrap_or(u64::MAX)).map_err(store_error)
+        // Only reads for appends may be put off (`maybe_send_append` in raft.rs).
+        let is_limited = context.can_async() && self.tail.get(low).is_none();
+        let allowance = self.reread_allowance.get();
+        if is_limited && allowance == 0 {
+            return Err(Error::Store(StorageError::LogTemporarilyUnavailable));
+        }
+        let entries =
+            self.read(low, high, max_size.into().unwrap_or(u64::MAX)).map_err(store_error)?;
+        if is_limited {
+            self.reread_allowance.set(allowance.saturating_sub(encoded_bytes(&entries)));
+        }
+        Ok(entries)
     }
 
     fn term(&self, index: u64) -> raft::Result<u64> {
@@ -317,6 +358,10 @@ impl<E: Engine> Storage for RaftLog<E> {
         self.snapshot_wanted.set(true);
         Err(Error::Store(StorageError::SnapshotTemporarilyUnavailable))
     }
+}
+
+fn encoded_bytes(entries: &[Entry]) -> u64 {
+    entries.iter().map(|entry| u64::from(entry.compute_size())).sum()
 }
 
 fn store_error(fatal: Fatal) -> Error {

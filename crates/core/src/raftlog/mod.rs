@@ -8,6 +8,7 @@
 mod agreement;
 mod durable_state;
 mod log;
+mod retention;
 mod tail;
 mod trail;
 mod watermark;
@@ -25,6 +26,7 @@ use crate::proto::LogPosition;
 pub use agreement::Agreement;
 pub use durable_state::{DurableState, PeerStates};
 pub use log::RaftLog;
+pub use retention::{Retention, Space};
 pub use watermark::Watermark;
 pub use writer::{
     FOUNDING_POSITION, LogWriter, Recovered, found, join, state_dir, store_incarnation,

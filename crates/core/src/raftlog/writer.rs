@@ -131,6 +131,8 @@ pub struct Recovered {
     pub snapshot: LogPosition,
     /// Position of the last entry, or `truncated` if there is none.
     pub last: LogPosition,
+    /// Bytes of all entries.
+    pub log_bytes: u64,
     /// Name of the live state directory.
     pub live_state: Option<String>,
     /// The durable raft state that the other members are known to have.
@@ -176,7 +178,7 @@ impl Recovered {
         check_position("hard state", LogPosition { index: commit, term })?;
         check_position("snapshot position", self.snapshot)?;
         check_position("truncation point", self.truncated)?;
-        self.last = verify_entries(engine, self.truncated)?;
+        (self.last, self.log_bytes) = verify_entries(engine, self.truncated)?;
         let LogPosition { index, term: last_term } = self.last;
         if commit > index {
             return Err(Fatal::corrupt(format!(
@@ -209,9 +211,14 @@ fn check_position(name: &str, position: LogPosition) -> Result<(), Fatal> {
     )))
 }
 
-fn verify_entries<E: Engine>(engine: &E, truncated: LogPosition) -> Result<LogPosition, Fatal> {
+/// Checks that the entries are contiguous. Returns the last position and the bytes of all entries.
+fn verify_entries<E: Engine>(
+    engine: &E,
+    truncated: LogPosition,
+) -> Result<(LogPosition, u64), Fatal> {
     let from = Bytes::copy_from_slice(&keys::entry(truncated.index + 1));
     let mut last = truncated;
+    let mut bytes = 0;
     for pair in engine.scan(Family::Entries, (Bound::Included(from), Bound::Unbounded)) {
         let (key, value) = pair?;
         let index = keys::entry_index(&key)?;
@@ -224,8 +231,9 @@ fn verify_entries<E: Engine>(engine: &E, truncated: LogPosition) -> Result<LogPo
             )));
         }
         last = LogPosition { index, term: entry.term };
+        bytes += value.len() as u64;
     }
-    Ok(last)
+    Ok((last, bytes))
 }
 
 /// Makes this member a founder of the recorded cluster. From then on it votes. The state

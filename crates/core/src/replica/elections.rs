@@ -261,7 +261,8 @@ impl<E: Engine> Replica<E> {
 
     fn leaves_election_to_others(&self) -> bool {
         let elapsed = self.node.raft.election_elapsed + 1;
-        self.defers_to_others() && !self.leads() && elapsed < DEFERENCE * self.elections.timeout
+        let defers = self.defers_to_others() && elapsed < DEFERENCE * self.elections.timeout;
+        !self.leads() && (defers || self.is_catching_up())
     }
 
     /// Returns whether the CORRUPT alarm names `member`.

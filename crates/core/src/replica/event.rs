@@ -8,6 +8,7 @@ use super::Poll;
 use crate::{
     machine::AppliedBatch,
     proto::{Alarms, Command, LogPosition, Members, RequestId},
+    raftlog::Space,
 };
 
 /// An input of [`Replica::handle`](super::Replica::handle).
@@ -48,6 +49,9 @@ pub enum Event {
     Applied(AppliedBatch),
     /// The state machine is durable up to this index: a crash now would leave it there or later.
     Durable(u64),
+    /// The sizes of the state and of the free disk space were measured. Due before each
+    /// [`Event::SnapshotMade`], and every few seconds without one.
+    Measured(Space),
     /// The state machine was replaced by an installed snapshot.
     Restored(Restored),
     /// A snapshot of the state machine can be sent from now on. Everything

@@ -83,6 +83,9 @@ pub struct Options {
     pub heartbeat_ticks: usize,
     /// Applied entries between snapshots, at least 1.
     pub snapshot_count: u64,
+    /// Entries behind a snapshot that are kept for members that lack them, whatever the size of the
+    /// state. By default half of `snapshot_count`, within limits.
+    pub catchup_entries: Option<u64>,
     /// Maximum bytes of commands in one entry. A larger command gets an entry of its own.
     pub max_entry_bytes: usize,
     /// Maximum bytes of entries that wait to become durable. Beyond it, proposals are refused.
@@ -113,6 +116,7 @@ impl Options {
             election_ticks: 10,
             heartbeat_ticks: 1,
             snapshot_count: 10_000,
+            catchup_entries: None,
             max_entry_bytes: 1 << 20,
             max_persist_bytes: 128 << 20,
             max_apply_bytes: 64 << 20,
@@ -211,7 +215,7 @@ impl<E: Engine> Replica<E> {
         alarms: Arc<Alarms>,
         logger: Logger,
     ) -> Result<Self, Fatal> {
-        let snapshots = Snapshots::new(log.first() - 1, log.installed_index());
+        let snapshots = Snapshots::new(log.first() - 1, log.installed_index(), applied.index);
         let (durable_state, peer_states) = log.recovered();
         let commit = log.hard_state().commit;
         let persisting = WritesInFlight::new(durable_state, commit, options.max_persist_bytes);
@@ -283,6 +287,7 @@ impl<E: Engine> Replica<E> {
             Event::Persisted(number) => self.persisted(number, effects),
             Event::Applied(batch) => return self.applied(batch, effects),
             Event::Durable(index) => return self.shorten(index, effects),
+            Event::Measured(space) => return self.measured(space, effects),
             Event::Restored(restored) => self.restored(restored, effects),
             Event::SnapshotMade(made) => return self.snapshot_made(&made, effects),
             Event::SnapshotDropped => self.node.mut_store().withdraw_snapshot(),
@@ -323,6 +328,7 @@ impl<E: Engine> Replica<E> {
         self.settle_renewals(effects)?;
         self.want_snapshot(effects);
         self.settle_transfers(effects);
+        self.node.mut_store().allow_rereading(self.options.max_reread_bytes);
         Ok(())
     }
 

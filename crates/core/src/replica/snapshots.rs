@@ -5,13 +5,19 @@ use std::collections::{BTreeMap, btree_map::Entry};
 use raft::{SnapshotStatus, eraftpb::Message};
 
 use super::{Effect, Replica, SnapshotMade, in_flight::Write};
-use crate::{error::Fatal, machine, proto::LogPosition, raftlog::Persist, storage::Engine};
+use crate::{
+    error::Fatal,
+    machine,
+    proto::LogPosition,
+    raftlog::{Persist, Space},
+    storage::Engine,
+};
 
 /// Bytes of log after which a snapshot is made, however few entries they hold.
 const MAX_LOG_BYTES: u64 = 256 << 20;
 
-/// Maximum number of entries kept in the log behind a snapshot, for followers that lag a little.
-/// Fewer are kept if snapshots are more frequent.
+/// Maximum number of entries kept in the log behind a snapshot by default, for followers that lag a
+/// little. Fewer are kept if snapshots are more frequent.
 const MAX_TAIL_ENTRIES: u64 = 5_000;
 
 /// Approximate maximum of bytes kept in the log behind a snapshot.
@@ -22,8 +28,12 @@ const MAX_TAIL_BYTES: u64 = 64 << 20;
 const MAX_GAP_BYTES: u64 = 32 << 20;
 
 /// Number of election timeouts after which a transfer whose outcome was never reported counts as
-/// failed, so that no follower is stuck for ever.
+/// failed, so that no follower is stuck for ever. A transfer gets as much again for each GiB.
 const TRANSFER_TIMEOUT: u64 = 3_600;
+
+/// Bytes of committed entries that a member may have left to apply when it campaigns. Raft then
+/// loads all of them at once (`hup` in raft.rs). Only a member that catches up has more.
+const MAX_CANDIDATE_BACKLOG_BYTES: u64 = 256 << 20;
 
 #[derive(Debug)]
 struct SnapshotTransfer {
@@ -57,12 +67,15 @@ pub(super) struct Snapshots {
     transfers: BTreeMap<u64, SnapshotTransfer>,
     /// Receivers that are catching up after their transfer.
     following: BTreeMap<u64, CatchUp>,
-    /// Index up to which every member has the log, as reported by a leader.
+    /// Index up to which every member has the log, as known to any leader. At start, the index
+    /// before the first log entry, so that the log is kept for a member that is away.
     held: u64,
+    /// Newest index up to which the state is known to be durable.
+    durable: u64,
 }
 
 impl Snapshots {
-    pub fn new(truncated: u64, installed: u64) -> Self {
+    pub fn new(truncated: u64, installed: u64, applied: u64) -> Self {
         Self {
             making: false,
             last_made: truncated,
@@ -70,7 +83,8 @@ impl Snapshots {
             appended: 0,
             transfers: BTreeMap::new(),
             following: BTreeMap::new(),
-            held: 0,
+            held: truncated,
+            durable: applied,
         }
     }
 
@@ -99,6 +113,8 @@ impl<E: Engine> Replica<E> {
     /// Requests a snapshot when enough was applied or written since the last one, or when a
     /// follower needs a snapshot and none is available.
     pub(super) fn want_snapshot(&mut self, effects: &mut Vec<Effect>) {
+        // Raft forgets the progress of the members with the term.
+        self.snapshots.held(self.held_by_all());
         if self.snapshots.appended > MAX_GAP_BYTES {
             self.node.mut_store().withdraw_snapshot();
         }
@@ -127,25 +143,57 @@ impl<E: Engine> Replica<E> {
         if made.position.index < self.snapshots.last_made {
             return Ok(());
         }
-        let tail = self.tail(made.position.index);
+        let index = made.position.index;
+        let kept_after = self.kept_after(index);
+        self.snapshots.durable = self.snapshots.durable.max(index);
         self.snapshots.last_made = made.position.index;
         self.snapshots.newest = self.snapshots.newest.max(made.position.index);
         self.snapshots.appended = 0;
         let conf_state = machine::conf_state(&made.members);
         self.node.mut_store().offer_snapshot(made.position, conf_state);
-        self.compact(
-            mutant!(
-                TruncatePastDurable,
-                made.position.index.saturating_sub(tail),
-                self.applied.index
-            ),
-            effects,
-        )
+        self.compact(mutant!(TruncatePastDurable, kept_after, self.applied.index), effects)
+    }
+
+    /// Returns the index after which the log is kept behind a snapshot of this index.
+    fn kept_after(&self, snapshot: u64) -> u64 {
+        let retention = self.node.store().retention();
+        let configured = self.options.catchup_entries.map(|count| snapshot.saturating_sub(count));
+        let tail = configured
+            .filter(|index| retention.has_room_for(*index))
+            .unwrap_or_else(|| snapshot.saturating_sub(self.tail(snapshot)));
+        // A follower knows only of the member that lags most. A new leader knows no more of a member
+        // that has not answered it yet.
+        let held = self.snapshots.held;
+        let matched = self.node.raft.prs().iter().map(|(_, progress)| progress.matched);
+        let positions = matched.map(|matched| if self.leads() { matched.max(held) } else { held });
+        positions.filter(|index| retention.is_worth_keeping(*index)).fold(tail, u64::min)
+    }
+
+    /// Records the sizes that limit the log. Drops a long log that every member has by now, because
+    /// in an idle cluster nothing else would.
+    pub(super) fn measured(
+        &mut self,
+        space: Space,
+        effects: &mut Vec<Effect>,
+    ) -> Result<(), Fatal> {
+        self.node.mut_store().measured(space);
+        if self.node.store().retention().log_bytes() <= MAX_TAIL_BYTES {
+            return Ok(());
+        }
+        self.shorten(self.snapshots.durable, effects)
+    }
+
+    /// Returns whether this member has too much left to apply for a campaign.
+    pub(super) fn is_catching_up(&self) -> bool {
+        let retention = self.node.store().retention();
+        let uncommitted = retention.bytes_after(self.node.raft.raft_log.committed);
+        retention.bytes_after(self.applied.index) > uncommitted + MAX_CANDIDATE_BACKLOG_BYTES
     }
 
     /// Compacts the log now that the state machine is durable up to `index`. Entries that every
     /// member has are of no more use, and should be dropped before they are written to table files.
     pub(super) fn shorten(&mut self, index: u64, effects: &mut Vec<Effect>) -> Result<(), Fatal> {
+        self.snapshots.durable = self.snapshots.durable.max(index);
         self.compact(index.min(self.held_by_all()), effects)
     }
 
@@ -158,8 +206,9 @@ impl<E: Engine> Replica<E> {
         progress.map(|(_, progress)| progress.matched).min().unwrap_or_default()
     }
 
-    /// Returns how many entries to keep behind a snapshot of this index. Limits their number and
-    /// their total size, which it estimates from the mean entry size since the last snapshot.
+    /// Returns how many entries to keep behind a snapshot of this index by default. Limits their
+    /// number and their total size, which it estimates from the mean entry size since the last
+    /// snapshot.
     fn tail(&self, snapshot: u64) -> u64 {
         let entries = snapshot.saturating_sub(self.snapshots.last_made);
         let small_enough = entries.saturating_mul(MAX_TAIL_BYTES) / self.snapshots.appended.max(1);
@@ -168,7 +217,7 @@ impl<E: Engine> Replica<E> {
 
     /// Compacts the log up to `index`, but never past a snapshot that is being sent. For some time
     /// it also keeps the entries that the receiver of a snapshot still lacks. Without them the
-    /// receiver would need another snapshot, which takes as long.
+    /// receiver would need another snapshot, which takes as long. Only a disk that fills up is worse.
     fn compact(&mut self, index: u64, effects: &mut Vec<Effect>) -> Result<(), Fatal> {
         let now = self.now;
         self.snapshots.following.retain(|_, following| now < following.until);
@@ -177,7 +226,9 @@ impl<E: Engine> Replica<E> {
             prs.get(id).map(|progress| progress.matched.max(following.index))
         });
         let sending = self.snapshots.transfers.values().map(|transfer| transfer.position.index);
-        let target = sending.chain(received).chain([index]).min().unwrap_or_default();
+        let retention = self.node.store().retention();
+        let needed = sending.chain(received).filter(|index| retention.has_room_for(*index));
+        let target = needed.fold(index, u64::min);
         if target < self.node.store().first() {
             return Ok(());
         }
@@ -193,7 +244,8 @@ impl<E: Engine> Replica<E> {
     pub(super) fn send_snapshot(&mut self, message: Message, effects: &mut Vec<Effect>) {
         let metadata = message.get_snapshot().get_metadata();
         let position = LogPosition { index: metadata.index, term: metadata.term };
-        let time_limit = TRANSFER_TIMEOUT * self.options.election_ticks as u64;
+        let gib = self.node.store().retention().state_bytes() >> 30;
+        let time_limit = (1 + gib) * TRANSFER_TIMEOUT * self.options.election_ticks as u64;
         if let Some(transfer) = self.snapshots.transfers.get(&message.to)
             && self.now - transfer.born < time_limit
         {

@@ -92,16 +92,23 @@ pub struct Cluster {
     names: Vec<String>,
     cluster_id: u64,
     snapshot_count: Option<u64>,
+    catchup_entries: Option<u64>,
     log: Arc<Mutex<String>>,
 }
 
 impl Cluster {
-    pub fn found(&mut self, nodes: u64, snapshot_count: Option<u64>) -> Answer {
+    pub fn found(
+        &mut self,
+        nodes: u64,
+        snapshot_count: Option<u64>,
+        catchup_entries: Option<u64>,
+    ) -> Answer {
         let founder = |id| Founder { id, peer_url: format!("n{id}"), incarnation: incarnation(id) };
         let record = FoundingRecord { founders: (1..=nodes).map(founder).collect() };
         *self = Self { log: Arc::clone(&self.log), ..Self::default() };
         self.cluster_id = machine::cluster_id(&record);
         self.snapshot_count = snapshot_count;
+        self.catchup_entries = catchup_entries;
         for id in 1..=nodes {
             let (raft, state) = (MemoryEngine::new(), MemoryEngine::new());
             StateMachine::bootstrap(&state, &record)?;
@@ -130,6 +137,7 @@ impl Cluster {
     pub fn start(&mut self, id: u64) -> Answer {
         let logger = Logger::root(show::Lines(Arc::clone(&self.log)), slog::o!());
         let snapshot_count = self.snapshot_count;
+        let catchup_entries = self.catchup_entries;
         let node = self.node(id)?;
         if node.process.is_some() {
             return Err("it runs already".into());
@@ -145,6 +153,7 @@ impl Cluster {
         let log = RaftLog::open(node.raft.clone(), &recovered, conf_state, &applied)?;
         let mut options = Options::new(id, node.starts, id);
         options.snapshot_count = snapshot_count.unwrap_or(options.snapshot_count);
+        options.catchup_entries = catchup_entries;
         node.process = Some(Process {
             replica: Replica::new(options, log, applied, members, machine.alarms(), logger)?,
             machine,

@@ -9,6 +9,7 @@ use metastore_core::{
         etcdserverpb::{RangeRequest, RangeResponse},
         mvccpb::KeyValue,
     },
+    raftlog::Space,
     replica::{Event, Restored, SnapshotMade},
     storage::memory::MemoryEngine,
 };
@@ -142,6 +143,12 @@ fn apply_whole(machine: &mut StateMachine<MemoryEngine>, entries: &[Entry]) -> A
     Ok((batch, whole))
 }
 
+/// Returns sizes with which the log is kept for absent members, or not, or hardly fits on the disk.
+fn draw_space(sim: &mut Sim) -> Space {
+    let state_bytes = sim.dice.pick(&[0, 1 << 30, 1 << 30]);
+    Space { state_bytes, free_bytes: sim.dice.pick(&[0, 20 << 10, 1 << 40, 1 << 40]) }
+}
+
 /// Joins two batches into one, for the replica.
 fn join(mut whole: AppliedBatch, batch: AppliedBatch) -> AppliedBatch {
     whole.entries.extend(batch.entries);
@@ -191,6 +198,7 @@ impl Node {
             }
             Some(Task::Restore(index)) => Ok(Some(self.restore(sim, index))),
             Some(Task::LookBack) => self.look_back(sim).map(Some),
+            Some(Task::Measure) => Ok(Some(Event::Measured(draw_space(sim)))),
             Some(Task::MakeSnapshot) => self.make_snapshot(sim).map(|()| None),
             Some(Task::TakeSnapshot(made)) => Ok(Some(Event::SnapshotMade(made))),
             None => panic!("the apply thread finished nothing"),
@@ -312,6 +320,7 @@ impl Node {
         sim.tally.add("snapshots made", 1);
         sim.note("snapshot", self.id, &[position.index], String::new);
         let members = process.machine.members();
+        process.apply_queue.push_back(Task::Measure);
         process.apply_queue.push_back(Task::TakeSnapshot(SnapshotMade { position, members }));
         Ok(())
     }

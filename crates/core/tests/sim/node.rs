@@ -68,6 +68,8 @@ pub enum Task {
     Restore(u64),
     /// Reads up to which index the state is durable.
     LookBack,
+    /// Reports the sizes that limit the log.
+    Measure,
     MakeSnapshot,
     TakeSnapshot(SnapshotMade),
 }
@@ -174,6 +176,7 @@ impl Node {
             election_ticks: ELECTION_TICKS,
             heartbeat_ticks: 1,
             snapshot_count: sim.plan.snapshot_count,
+            catchup_entries: sim.dice.pick(&[None, None, Some(0), Some(50)]),
             max_entry_bytes: sim.plan.max_entry_bytes,
             max_persist_bytes: sim.plan.max_waiting_bytes,
             max_apply_bytes: sim.plan.max_waiting_bytes,

@@ -53,6 +53,7 @@ pub fn event(sim: &mut Sim, node: u64, event: &Event) {
         Event::Applied(_)
         | Event::Restored(_)
         | Event::SnapshotMade(_)
+        | Event::Measured(_)
         | Event::StepDown
         | Event::Time(_)
         | Event::Suspend(_)
