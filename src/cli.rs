@@ -230,6 +230,11 @@ pub struct Args {
     #[arg(value_parser = parse_count::<u64>, help_heading = "Storage")]
     pub snapshot_catchup_entries: Option<u64>,
 
+    /// Bytes a second at which a raft snapshot is sent to a member; at least 1MiB; 0 = no limit.
+    #[arg(long, env = "METASTORE_SNAPSHOT_SEND_RATE", hide_env = true, value_name = "SIZE")]
+    #[arg(default_value = "130MiB", value_parser = parse_rate, help_heading = "Storage")]
+    pub snapshot_send_rate: u64,
+
     /// Interval between heartbeats of the leader.
     #[arg(long, env = "METASTORE_HEARTBEAT_INTERVAL", hide_env = true, value_name = "DURATION")]
     #[arg(default_value = "100ms", value_parser = parse_duration, help_heading = "Timing")]
@@ -366,6 +371,7 @@ impl Args {
             data_dir: self.data_dir,
             snapshot_count: self.snapshot_count,
             snapshot_catchup_entries: self.snapshot_catchup_entries,
+            snapshot_send_rate: self.snapshot_send_rate,
             heartbeat_interval: self.heartbeat_interval,
             election_timeout: self.election_timeout,
             request_timeout: self.request_timeout,
@@ -433,6 +439,16 @@ fn log_level() -> impl TypedValueParser<Value = slog::Level> {
     let [error, info, debug, trace] = ["error", "info", "debug", "trace"].map(PossibleValue::new);
     PossibleValuesParser::new([error, warn, info, debug, trace])
         .try_map(|name| slog::Level::from_str(&name).map_err(|()| "no such level"))
+}
+
+/// Parses bytes a second: a size, with or without `/s`. A rate below 1 MiB probably lacks its unit.
+fn parse_rate(text: &str) -> Result<u64, String> {
+    let text = text.trim();
+    let rate = parse_size(text.strip_suffix("/s").or(text.strip_suffix("/S")).unwrap_or(text))?;
+    if (1..1 << 20).contains(&rate) {
+        return Err("use at least 1MiB, or 0 for no limit".to_owned());
+    }
+    Ok(rate)
 }
 
 #[cfg(test)]
@@ -536,6 +552,15 @@ mod tests {
         assert!(args.clone().into_config().is_err());
         std::fs::create_dir_all(dir.path().join("4/raft")).expect("a directory");
         assert_eq!(args.into_config().expect("stored members win").id, 4);
+    }
+
+    #[test]
+    fn a_rate_is_a_size_with_or_without_its_time() {
+        for text in ["50MiB", "50MiB/s", " 50 mib/S "] {
+            assert_eq!(parse_rate(text), Ok(50 << 20), "{text}");
+        }
+        assert_eq!(parse_rate("0"), Ok(0));
+        assert!(parse_rate("130").is_err() && parse_rate("50MiB/h").is_err());
     }
 
     #[test]

@@ -106,6 +106,8 @@ pub struct Config {
     pub snapshot_count: u64,
     /// Minimum number of log entries kept behind a raft snapshot, unless the default applies.
     pub snapshot_catchup_entries: Option<u64>,
+    /// Bytes per second at which a raft snapshot is sent to a member; 0 = no limit.
+    pub snapshot_send_rate: u64,
     /// Duration of one tick of raft's logical clock.
     pub heartbeat_interval: Duration,
     /// Time without a heartbeat after which a follower starts an election. Rounded down to a whole

@@ -11,7 +11,8 @@
 //! ```
 //!
 //! With etcd's command line, `{data-dir}/member/metastore` takes the place of `{data-dir}/{id}`.
-//! State directories other than the live one, and all snapshots, are deleted at start.
+//! State directories other than the live one, and all snapshots, are deleted at start. Only a
+//! snapshot that has arrived in part stays, so that its transfer can resume.
 
 use std::{
     collections::BTreeMap,
@@ -36,6 +37,7 @@ use crate::{
         rocks::{Budget, Kind, RocksEngine, create_directory, sync_directory},
         sums,
     },
+    transport::snapshot,
 };
 
 /// Minimum free disk space for a node to start: RocksDB cannot recover from a full disk without
@@ -170,12 +172,13 @@ impl DataDir {
     }
 
     /// Deletes the leftovers of a crash: all state directories except the live one, and every
-    /// snapshot. Other people's files stay.
+    /// snapshot that no transfer can resume from. Other people's files stay.
     pub fn sweep(&self, live: Option<&str>) -> Result<(), Fatal> {
         let unreadable = |cause| Fatal::storage(format!("list {}", self.root.display()), cause);
         let mut leftovers = own_files::states(&self.root).map_err(unreadable)?;
         leftovers.retain(|state| !live.is_some_and(|live| state.ends_with(live)));
         leftovers.extend(own_files::snapshots(&self.root).map_err(unreadable)?);
+        leftovers.retain(|path| !snapshot::is_resumable(path));
         leftovers.iter().try_for_each(|path| remove(path))
     }
 
@@ -270,6 +273,20 @@ mod tests {
         let refused = data_dir.open_state("state-7").unwrap_err();
         assert!(refused.what.starts_with("CURRENT in "), "{refused}");
         assert!(state.join(sums::SUMS).exists(), "it stays refused");
+    }
+
+    #[test]
+    fn a_start_keeps_only_a_snapshot_from_which_a_transfer_can_resume() {
+        let root = tempfile::tempdir().unwrap();
+        let data_dir = DataDir::open(root.path().to_owned()).unwrap();
+        let dirs = ["recv-7-2-1", "received-7-0"].map(|name| data_dir.snap().join(name));
+        for dir in &dirs {
+            fs::create_dir(dir).unwrap();
+            fs::write(dir.join("000009.sst"), vec![0; 1 << 20]).unwrap();
+            sums::store_sums(dir, [("000009.sst", [0; 32])]).unwrap();
+        }
+        data_dir.sweep(None).unwrap();
+        assert_eq!(dirs.map(|dir| dir.exists()), [true, false]);
     }
 
     #[test]

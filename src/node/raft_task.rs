@@ -193,6 +193,9 @@ pub(super) struct SnapshotSender {
     /// Asks the snapshot thread for a new snapshot.
     pub wanted: Sender<()>,
     pub newest: Newest,
+    pub sent: snapshot::SentHashes,
+    /// Rate limit of each transfer in bytes per second; 0 means none.
+    pub rate: u64,
     /// Receives the error when a snapshot is damaged, and the time when the leader is lost.
     pub handle: Handle,
     pub inbox: Inbox,
@@ -224,6 +227,8 @@ impl SnapshotSender {
             format: made.format,
             dir: made.dir.clone(),
             sound: Arc::clone(&made.sound),
+            sent: self.sent.clone(),
+            rate: self.rate,
         };
         let (client, logger) = (self.client.clone(), self.logger.clone());
         let handle = self.handle.clone();

@@ -296,6 +296,8 @@ impl Parts {
             client: self.client.clone(),
             wanted,
             newest,
+            sent: transport::snapshot::SentHashes::default(),
+            rate: self.config.snapshot_send_rate,
             handle: self.handle.clone(),
             inbox: inbox.clone(),
             runtime: runtime::Handle::current(),

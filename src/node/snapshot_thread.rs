@@ -6,7 +6,8 @@
 //!
 //! A snapshot shares its files with the state database. Once RocksDB's compactions have replaced
 //! these files, only the snapshot keeps them on the disk; in an idle store it would do so forever.
-//! So such a snapshot is dropped. A member that needs one gets a new one.
+//! So such a snapshot is dropped. A member that needs one gets a new one. The remains of a transfer
+//! that nobody resumes are deleted here, too.
 
 use std::{
     path::{Path, PathBuf},
@@ -14,7 +15,7 @@ use std::{
         Arc,
         mpsc::{Receiver, RecvTimeoutError, Sender},
     },
-    time::{Duration, Instant},
+    time::{Duration, Instant, SystemTime},
 };
 
 use parking_lot::RwLock;
@@ -35,6 +36,7 @@ use crate::{
         Engine as _,
         rocks::{Image, unshared_bytes},
     },
+    transport::snapshot::expire_partial,
 };
 
 /// Interval between looks at the disk while no snapshot is requested.
@@ -83,6 +85,7 @@ impl SnapshotThread {
                 }
                 Err(RecvTimeoutError::Disconnected) => return Ok(()),
             };
+            expire_partial(&self.data_dir.snap(), SystemTime::now());
             for task in [ApplyTask::Report(self.space())].into_iter().chain(task) {
                 // If the receiver is gone, the apply thread has failed, and the node is stopping.
                 drop(self.apply.send(task));

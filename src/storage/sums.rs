@@ -78,7 +78,8 @@ pub fn drop_sums(dir: &Path) -> Result<(), Fatal> {
     }
 }
 
-fn hash_of(mut file: File) -> io::Result<[u8; HASH_BYTES]> {
+/// Reads a file, and returns its SHA-256.
+pub(crate) fn hash_of(mut file: File) -> io::Result<[u8; HASH_BYTES]> {
     let mut hash = Sha256::new();
     let mut buffer = vec![0; BUFFER_BYTES];
     loop {
@@ -89,7 +90,8 @@ fn hash_of(mut file: File) -> io::Result<[u8; HASH_BYTES]> {
     }
 }
 
-fn hex(hash: &[u8]) -> String {
+/// Returns a hash in hexadecimal digits.
+pub(crate) fn hex(hash: &[u8]) -> String {
     hash.iter().fold(String::with_capacity(2 * hash.len()), |mut text, byte| {
         let _infallible = write!(text, "{byte:02x}");
         text

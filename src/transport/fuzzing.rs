@@ -46,14 +46,14 @@ pub async fn frames(chunks: Vec<Vec<u8>>, max_bytes: usize) -> io::Result<Vec<By
 ///
 /// # Errors
 /// Fails if the snapshot is incomplete, is meant for another member or cannot be stored. Leaves no
-/// files behind then.
+/// files behind then, unless more than 1 MiB has arrived.
 pub async fn receive(
     chunks: Vec<Vec<u8>>,
     parent: &Path,
     from: u64,
     to: u64,
 ) -> Result<(Message, PathBuf), NotReceived> {
-    let received = snapshot::receive(body(chunks), parent, from, to).await;
+    let received = snapshot::receive(body(chunks), snapshot::Extent::Whole, parent, from, to).await;
     received.map_err(|failure| NotReceived {
         is_of_sender: matches!(failure, ReceiveError::Sent(_)),
         why: failure.to_string(),

@@ -4,6 +4,8 @@
 //! introduces itself. `admit` accepts a request only from a member of this cluster, with the
 //! incarnation that is bound to its id, and only if the request is meant for this member.
 
+mod snapshots;
+
 use std::{
     collections::HashMap, convert::Infallible, io, path::PathBuf, sync::Arc, time::Duration,
 };
@@ -18,7 +20,7 @@ use axum::{
     routing::{get, post},
 };
 use bytes::Bytes;
-use futures_util::{StreamExt as _, stream};
+use futures_util::stream;
 use http_body_util::LengthLimitError;
 use parking_lot::Mutex;
 use raft::eraftpb::MessageType;
@@ -91,7 +93,9 @@ pub fn router(service: Arc<dyn PeerService>, client: PeerClient, options: Server
     Router::new()
         .route(StreamKind::Messages.path(), post(messages))
         .route(StreamKind::Appends.path(), post(appends))
-        .route(snapshot::PATH, post(receive_snapshot))
+        .route(snapshot::PATH, post(snapshots::receive_whole))
+        .route(snapshot::KEPT_PATH, post(snapshots::list_kept))
+        .route(snapshot::REST_PATH, post(snapshots::receive_rest))
         .route("/raft/forward", post(forward))
         .route(forward_stream::PATH, post(forwards))
         .route(batches::PATH, post(forward_batch))
@@ -184,49 +188,6 @@ async fn messages(State(server): ServerState, request: Request) -> Result<Respon
 
 async fn appends(State(server): ServerState, request: Request) -> Result<Response, Refusal> {
     server.open_stream(StreamKind::Appends, request)
-}
-
-async fn receive_snapshot(
-    State(server): ServerState,
-    request: Request,
-) -> Result<Response, Refusal> {
-    let (caller, joined) = server.admit(request.headers())?;
-    let Ok(turn) = Arc::clone(&server.receiving).try_acquire_owned() else {
-        let why = "another snapshot is being received";
-        return Err(Refusal::new(StatusCode::CONFLICT, why));
-    };
-    let from = caller.from;
-    // Raft ignores the snapshot of an earlier term, and a leader that fell silent must not keep the
-    // next one from sending its own.
-    let body = request.into_body().into_data_stream().take_until(joined.directory.end_of_term());
-    let body = Body::from_stream(body).into_data_stream();
-    let to = joined.directory.identity().member_id;
-    let receiver = Arc::clone(&server);
-    // Needs a task of its own. Otherwise a caller that disconnects could stop it between a failure
-    // and the removal of the received files.
-    let receiving = tokio::spawn(async move {
-        let _turn = turn;
-        let dir = &receiver.options.snapshot_dir;
-        let (message, image) = snapshot::receive(body, dir, from, to).await?;
-        let taken = receiver.service.snapshot_received(message, image.clone()).await;
-        match taken {
-            Ok(()) => Ok(()),
-            Err(why) => {
-                snapshot::discard(image).await;
-                Err(snapshot::ReceiveError::Local(io::Error::other(why)))
-            }
-        }
-    });
-    let received = receiving
-        .await
-        .unwrap_or_else(|failure| Err(snapshot::ReceiveError::Local(io::Error::other(failure))));
-    received.map(|()| StatusCode::OK.into_response()).map_err(|failure| {
-        if server.malformed.pass() {
-            warn!(server.options.logger, "snapshot not received";
-                "peer" => from, "error" => %failure);
-        }
-        Refusal::new(failure.status(), failure.to_string())
-    })
 }
 
 async fn forward(State(server): ServerState, request: Request) -> Result<Response, Refusal> {

@@ -592,6 +592,8 @@ async fn sent(dir: &Path) -> Vec<u8> {
         dir: dir.to_owned(),
         // The directory holds no database, which an unset flag would have verified.
         sound: Arc::new(true.into()),
+        sent: snapshot::SentHashes::default(),
+        rate: 0,
     };
     snapshot::send(&client, transfer).await.expect("a receiver that takes it");
     server.abort();

@@ -55,6 +55,7 @@ pub fn config(id: u64, cluster: &[ClusterEntry], dir: &TempDir) -> Config {
         data_dir: dir.path().to_owned(),
         snapshot_count: 10_000,
         snapshot_catchup_entries: None,
+        snapshot_send_rate: 0,
         heartbeat_interval: Duration::from_millis(50),
         election_timeout: Duration::from_millis(500),
         request_timeout: Duration::from_secs(5),

@@ -54,6 +54,7 @@ const OPTIONS: [(&str, &str, &str); 18] = [
     ("advertise-client-url", "http://{host}:{port}", "a:1"),
     ("data-dir", "data", "~/x"),
     ("snapshot-count", "10000", "0"),
+    ("snapshot-send-rate", "130MiB", "130"),
     ("heartbeat-interval", "100ms", "0"),
     ("election-timeout", "1000ms", "0"),
     ("request-timeout", "5s", "0"),

@@ -14,7 +14,11 @@ use raft::eraftpb::{Message, MessageType};
 use sha2::{Digest as _, Sha256};
 use tokio::{sync::mpsc, task};
 
-use super::{BUFFERS, HASH_BYTES, MAX_HEADER_BYTES, PROGRESS_TIMEOUT, VERSIONS};
+use super::{
+    BUFFERS, HASH_BYTES, MAX_HEADER_BYTES, PROGRESS_TIMEOUT, VERSIONS,
+    hashes::{self, Hashes},
+    partial::{self, Partial},
+};
 use crate::{
     proto::{SnapshotFile, SnapshotHeader},
     storage::{Paced, sums},
@@ -24,6 +28,15 @@ use crate::{
 
 /// Maximum length of a file name.
 const MAX_NAME_BYTES: usize = 255;
+
+/// Part of an image that a request carries.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::transport) enum Extent {
+    /// All files.
+    Whole,
+    /// The files that this member has not kept from an earlier transfer.
+    Rest,
+}
 
 /// Reason why an image was not received.
 #[derive(Debug)]
@@ -59,42 +72,46 @@ impl fmt::Display for ReceiveError {
 }
 
 /// Receives an image into a new directory under `parent`. On success the image is complete,
-/// verified and durable, and the hashes of its files are stored beside them. A failure leaves no
-/// files behind.
+/// verified and durable, and the hashes of its files are stored beside them. A failure leaves
+/// files behind only if the next transfer can resume from them.
 pub(in crate::transport) async fn receive(
     body: BodyDataStream,
+    extent: Extent,
     parent: &Path,
     from: u64,
     to: u64,
 ) -> Result<(Message, PathBuf), ReceiveError> {
     let mut body = FrameReader::new(body, MAX_HEADER_BYTES, PROGRESS_TIMEOUT);
     let (message, files) = read_header(&mut body, from, to).await?;
+    let kept = match extent {
+        Extent::Whole => Hashes::new(),
+        Extent::Rest => read_kept(&mut body, &files).await?,
+    };
     let metadata = message.get_snapshot().get_metadata();
-    let name = format!("recv-{}-{}-{from}", metadata.get_index(), metadata.get_term());
-    let dir = parent.join(name);
+    let dir =
+        parent.join(format!("{}{}-{}-{from}", partial::PREFIX, metadata.index, metadata.term));
     let (chunks, waiting) = mpsc::channel(BUFFERS);
-    let (parent, image) = (parent.to_owned(), dir.clone());
-    let storing = task::spawn_blocking(move || {
-        let stored = store(&parent, &image, &files, waiting);
-        if stored.is_err() {
-            remove(&image);
-        }
-        stored
-    });
+    let parent = parent.to_owned();
+    let image = dir.clone();
+    let storing = task::spawn_blocking(move || store(&parent, &image, &files, &kept, waiting));
     let passed = pass_on(&mut body, chunks).await;
     let stored =
         storing.await.unwrap_or_else(|failure| Err(ReceiveError::Local(io::Error::other(failure))));
-    match (stored, passed) {
-        (Ok(()), Ok(())) => Ok((message, dir)),
+    let failure = match (stored, passed) {
+        (Ok(()), Ok(())) => return Ok((message, dir)),
         // A full disk is the reason why the rest of the body was not read, not the reverse.
-        (Err(failure @ ReceiveError::Local(_)), _) | (Err(failure), Ok(())) => Err(failure),
-        (stored, Err(failure)) => {
-            if stored.is_ok() {
-                discard(dir).await;
-            }
-            Err(ReceiveError::Sent(format!("the snapshot was interrupted: {failure}")))
+        (Err(failure @ ReceiveError::Local(_)), _) | (Err(failure), Ok(())) => failure,
+        (_, Err(failure)) => ReceiveError::Sent(format!("the snapshot was interrupted: {failure}")),
+    };
+    // A disk that is full or fails gets its space back at once.
+    let is_local = matches!(failure, ReceiveError::Local(_));
+    let clean_up = move || {
+        if is_local || !partial::is_resumable(&dir) {
+            remove(&dir);
         }
-    }
+    };
+    let _joined = task::spawn_blocking(clean_up).await;
+    Err(failure)
 }
 
 /// Removes an image that was received but not taken over.
@@ -134,6 +151,17 @@ async fn read_header(
     Ok((message, header.files))
 }
 
+/// Reads the list of the files whose content is left out.
+async fn read_kept(body: &mut FrameReader, files: &[SnapshotFile]) -> Result<Hashes, ReceiveError> {
+    let broken = |why: &dyn fmt::Display| ReceiveError::Sent(format!("list of kept files: {why}"));
+    let list = body.next().await.map_err(|error| broken(&error))?;
+    let kept = hashes::parse(&list.ok_or_else(|| broken(&"it is missing"))?);
+    if files.iter().filter(|file| kept.contains_key(&file.name)).count() != kept.len() {
+        return Err(broken(&"it names files that the header does not"));
+    }
+    Ok(kept)
+}
+
 /// Checks that the files have plain names in ascending order, so that none occurs twice, and that
 /// their total size does not overflow.
 fn check_files(files: &[SnapshotFile]) -> Result<(), String> {
@@ -155,7 +183,7 @@ fn check_files(files: &[SnapshotFile]) -> Result<(), String> {
     total.map(drop).ok_or_else(|| "its files are too large".to_owned())
 }
 
-fn is_plain(name: &str) -> bool {
+pub(super) fn is_plain(name: &str) -> bool {
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_');
     !name.is_empty()
         && name.len() <= MAX_NAME_BYTES
@@ -178,19 +206,26 @@ fn store(
     parent: &Path,
     dir: &Path,
     files: &[SnapshotFile],
+    kept: &Hashes,
     waiting: mpsc::Receiver<Bytes>,
 ) -> Result<(), ReceiveError> {
-    match fs::remove_dir_all(dir) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            return Err(ReceiveError::Local(error));
-        }
-        _ => {}
-    }
-    fs::create_dir(dir).map_err(ReceiveError::Local)?;
+    let gone = || ReceiveError::Sent("files of the earlier transfer are gone".to_owned());
+    let begun = Partial::begin(parent, dir, kept).map_err(ReceiveError::Local)?;
+    let mut partial = begun.ok_or_else(gone)?;
     let mut content = Content { waiting, present: Bytes::new() };
     let mut hashes = Vec::with_capacity(files.len());
     for file in files {
-        hashes.push((file.name.as_str(), content.store_file(&dir.join(&file.name), file)?));
+        let path = dir.join(&file.name);
+        let hash = match kept.get(&file.name) {
+            Some(hash) if fs::metadata(&path).is_ok_and(|found| found.len() == file.size) => *hash,
+            Some(_) => return Err(gone()),
+            None => {
+                let hash = content.store_file(&path, file)?;
+                partial.add(&file.name, &hash).map_err(ReceiveError::Local)?;
+                hash
+            }
+        };
+        hashes.push((file.name.as_str(), hash));
     }
     if content.fill() {
         return Err(ReceiveError::Sent("there is more data than the header announced".to_owned()));

@@ -14,7 +14,7 @@ use std::{
 
 use axum::http::StatusCode;
 use bytes::Bytes;
-use futures_util::stream;
+use futures_util::{StreamExt as _, stream};
 use prost::Message as _;
 use protobuf::Message as _;
 use raft::eraftpb::Message;
@@ -22,17 +22,16 @@ use reqwest::Body;
 use sha2::{Digest as _, Sha256};
 use tokio::{sync::mpsc, time};
 
-use super::{BUFFER_BYTES, BUFFERS, MAX_HEADER_BYTES, PATH, PROGRESS_TIMEOUT};
+use super::{
+    BUFFER_BYTES, BUFFERS, Hash, KEPT_PATH, MAX_HEADER_BYTES, PATH, PROGRESS_TIMEOUT, REST_PATH,
+    hashes::{self, FileId, Hashes, SentHashes},
+};
 use crate::{
     error::Fatal,
     proto::{Identity, SnapshotFile, SnapshotHeader},
     storage::rocks::{Image, Inspection},
-    transport::client::{self, PeerClient},
+    transport::client::{self, CallError, PeerClient},
 };
-
-/// Rate limit for reading an image, in bytes per second. It leaves disks and networks enough
-/// capacity for the raft log, for which every write waits.
-const MAX_RATE: f64 = (130 << 20) as f64;
 
 /// Maximum delay that a late transfer may catch up at once.
 const MADE_UP: Duration = Duration::from_millis(20);
@@ -53,6 +52,11 @@ pub struct Transfer {
     /// Whether an earlier transfer has already verified the whole image. The first complete
     /// transfer sets it.
     pub sound: Arc<AtomicBool>,
+    /// Hashes of the files that earlier transfers have sent. This one adds to them.
+    pub sent: SentHashes,
+    /// Rate limit in bytes per second; 0 means none. It leaves disks and networks enough capacity
+    /// for the raft log, for which every write waits.
+    pub rate: u64,
 }
 
 /// Reason why an image was not sent. Either the receiver has not taken it over, or its confirmation
@@ -92,30 +96,33 @@ async fn send_within(
     transfer: Transfer,
     progress_timeout: Duration,
 ) -> Result<(), SendError> {
-    let Transfer { url, identity, message, format, dir, sound } = transfer;
-    let to = message.get_to();
-    let (request, lapse) = client
-        .lasting_stream(&url, PATH, &identity, to)
-        .map_err(|failure| SendError::Failed(failure.to_string()))?;
-    let (buffers, body) = mpsc::channel::<io::Result<Bytes>>(BUFFERS);
+    let failed = |failure: CallError| SendError::Failed(failure.to_string());
+    let offered = ask_kept(client, &transfer, progress_timeout).await.map_err(failed)?;
+    let identity = transfer.identity;
+    let url = transfer.url.clone();
+    let to = transfer.message.get_to();
+    let planning = tokio::task::spawn_blocking(move || Plan::new(transfer, &offered));
+    let plan = planning.await.map_err(io::Error::other)??;
+    let path = if plan.kept.is_empty() { PATH } else { REST_PATH };
+    let (request, lapse) = client.lasting_stream(&url, path, &identity, to).map_err(failed)?;
+    let (buffers, mut body) = mpsc::channel::<io::Result<Bytes>>(BUFFERS);
+    let steps = Arc::new(AtomicU64::new(0));
+    let progress = Arc::clone(&steps);
     let reading = tokio::task::spawn_blocking(move || {
-        let read = read_image(&message, format, &dir, &sound, &buffers);
+        let read = read_image(&plan, &buffers, &progress);
         if read.is_err() {
             // This aborts the request. The request may already be over, which is no problem.
             let _over = buffers.blocking_send(Err(io::Error::other("the snapshot cannot be read")));
         }
         read
     });
-    let taken = Arc::new(AtomicU64::new(0));
-    let progress = Arc::clone(&taken);
-    let body = stream::unfold((body, progress), |(mut body, progress)| async move {
-        let buffer = body.recv().await?;
-        progress.fetch_add(1, Ordering::Relaxed);
-        Some((buffer, (body, progress)))
-    });
-    let request = request.body(Body::wrap_stream(body));
-    let exchange = async {
-        let response = request.send().await.map_err(|error| client::call_error(&error))?;
+    let exchange = async move {
+        // The request begins only with the header, because the receiver would not wait for it while
+        // the kept files are inspected.
+        let header = body.recv().await;
+        let body = stream::iter(header).chain(stream::poll_fn(move |cx| body.poll_recv(cx)));
+        let response = request.body(Body::wrap_stream(body)).send().await;
+        let response = response.map_err(|error| client::call_error(&error))?;
         client::understood(&response)?;
         if response.status() != StatusCode::OK {
             return Err(client::refusal(response, Some(identity.cluster_id)).await);
@@ -125,7 +132,7 @@ async fn send_within(
     let result = tokio::select! {
         done = exchange => done.map_err(|failure| failure.to_string()),
         why = lapse.occurred() => Err(why),
-        () = stalled(&taken, progress_timeout) => {
+        () = stalled(&steps, progress_timeout) => {
             Err(format!("no progress for {progress_timeout:?}"))
         }
     };
@@ -136,6 +143,40 @@ async fn send_within(
         Ok(Ok(Err(unread))) => Err(unread),
         _ => result.map_err(SendError::Failed),
     }
+}
+
+/// Returns the files that the receiver has kept from a failed transfer. It reads each of them before
+/// it names it, so the time limit is for each file.
+async fn ask_kept(
+    client: &PeerClient,
+    transfer: &Transfer,
+    timeout: Duration,
+) -> Result<Hashes, CallError> {
+    let Transfer { url, identity, message, sent, .. } = transfer;
+    if sent.is_empty() {
+        return Ok(Hashes::new());
+    }
+    let silent = |_| CallError::Failed(format!("no progress for {timeout:?}"));
+    let broken = |error| client::call_error(&error);
+    let asked = client.stream(url, KEPT_PATH, identity, message.get_to()).send();
+    let mut response = time::timeout(timeout, asked).await.map_err(silent)?.map_err(broken)?;
+    match response.status() {
+        StatusCode::OK => {}
+        // The receiver is of an earlier version.
+        StatusCode::NOT_FOUND => return Ok(Hashes::new()),
+        _ => {
+            let refusal = client::refusal(response, Some(identity.cluster_id));
+            return Err(time::timeout(timeout, refusal).await.map_err(silent)?);
+        }
+    }
+    let mut list = Vec::new();
+    while list.len() < MAX_HEADER_BYTES / 2
+        && let Some(lines) =
+            time::timeout(timeout, response.chunk()).await.map_err(silent)?.map_err(broken)?
+    {
+        list.extend_from_slice(&lines);
+    }
+    Ok(hashes::parse(&list))
 }
 
 /// Returns once the counter has not changed for `timeout`.
@@ -151,41 +192,77 @@ async fn stalled(count: &AtomicU64, timeout: Duration) {
     }
 }
 
-/// Reads the header and the files into the channel. Ends early if the channel is closed.
-fn read_image(
-    message: &Message,
-    version: u32,
-    dir: &Path,
-    sound: &AtomicBool,
-    buffers: &mpsc::Sender<io::Result<Bytes>>,
-) -> Result<(), SendError> {
-    let files = list(dir)?;
-    let message = message.write_to_bytes().map_err(io::Error::other)?;
-    let header = SnapshotHeader { version, message: message.into(), files };
-    let header_bytes = header.encode_to_vec();
-    let length = u32::try_from(header_bytes.len())
+/// A transfer, with the files that it sends and leaves out.
+struct Plan {
+    transfer: Transfer,
+    files: Vec<FileId>,
+    /// The files that the receiver has.
+    kept: Hashes,
+}
+
+impl Plan {
+    fn new(transfer: Transfer, offered: &Hashes) -> io::Result<Self> {
+        let files = list(&transfer.dir)?;
+        let mut kept = transfer.sent.matching(&files, offered);
+        // The last file is always sent, because its hash confirms the whole image.
+        if let Some(last) = files.last() {
+            kept.remove(&last.name);
+        }
+        Ok(Self { transfer, files, kept })
+    }
+
+    /// Returns the frames that go before the files.
+    fn frames(&self) -> io::Result<Vec<u8>> {
+        let message = self.transfer.message.write_to_bytes().map_err(io::Error::other)?;
+        let listed = |file: &FileId| SnapshotFile { name: file.name.clone(), size: file.size };
+        let files = self.files.iter().map(listed).collect();
+        let header =
+            SnapshotHeader { version: self.transfer.format, message: message.into(), files };
+        let mut frames = framed(&header.encode_to_vec())?;
+        if !self.kept.is_empty() {
+            let lines = self.kept.iter().map(|(name, hash)| hashes::line(name, hash));
+            frames.extend(framed(lines.collect::<String>().as_bytes())?);
+        }
+        Ok(frames)
+    }
+}
+
+fn framed(content: &[u8]) -> io::Result<Vec<u8>> {
+    let length = u32::try_from(content.len())
         .ok()
         .filter(|length| *length as usize <= MAX_HEADER_BYTES)
         .ok_or_else(|| io::Error::other("the snapshot has too many files"))?;
-    let mut first = length.to_be_bytes().to_vec();
-    first.extend_from_slice(&header_bytes);
-    if buffers.blocking_send(Ok(first.into())).is_err() {
-        return Ok(());
-    }
+    Ok([&length.to_be_bytes(), content].concat())
+}
+
+/// Reads the header and the files into the channel. Ends early if the channel is closed.
+fn read_image(
+    plan: &Plan,
+    buffers: &mpsc::Sender<io::Result<Bytes>>,
+    progress: &AtomicU64,
+) -> Result<(), SendError> {
+    let Transfer { dir, sound, sent, rate, .. } = &plan.transfer;
     let image = if sound.load(Ordering::Relaxed) { None } else { Some(Image::open(dir)?) };
     let inspection = image.as_ref().map(Image::inspect).transpose()?;
-    let pace = RateLimiter { due: Instant::now() };
-    let mut reading = ImageReader { buffers, inspection, bytes: 0, pace };
-    for (file, to_come) in header.files.iter().zip((0..header.files.len()).rev()) {
+    let pace = RateLimiter { rate: *rate, due: Instant::now() };
+    let mut reading = ImageReader { buffers, progress, inspection, bytes: 0, pace };
+    let (kept, missing): (Vec<_>, Vec<_>) =
+        plan.files.iter().partition(|file| plan.kept.contains_key(&file.name));
+    reading.skip(kept.iter().map(|file| file.size).sum())?;
+    if !reading.pass_on(plan.frames()?) {
+        return Ok(());
+    }
+    for (file, to_come) in missing.iter().zip((0..missing.len()).rev()) {
         let Some(hash) = reading.read_file(&dir.join(&file.name), file.size)? else {
             return Ok(());
         };
+        sent.insert(FileId::clone(file), hash);
         if to_come == 0 {
             // This must happen before the receiver has the last hash. Otherwise the hashes would
             // confirm damaged data.
             reading.inspection.as_mut().map_or(Ok(()), Inspection::finish)?;
         }
-        if buffers.blocking_send(Ok(hash)).is_err() {
+        if !reading.pass_on(hash.to_vec()) {
             return Ok(());
         }
     }
@@ -194,7 +271,7 @@ fn read_image(
 }
 
 /// Returns the files of an image, sorted by name.
-fn list(dir: &Path) -> io::Result<Vec<SnapshotFile>> {
+fn list(dir: &Path) -> io::Result<Vec<FileId>> {
     let mut files = Vec::new();
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
@@ -204,7 +281,7 @@ fn list(dir: &Path) -> io::Result<Vec<SnapshotFile>> {
             let path = entry.path();
             return Err(io::Error::other(format!("{} is not a plain file", path.display())));
         };
-        files.push(SnapshotFile { name, size: metadata.len() });
+        files.push(FileId::new(name, &metadata));
     }
     files.sort_by(|left, right| left.name.cmp(&right.name));
     Ok(files)
@@ -213,16 +290,40 @@ fn list(dir: &Path) -> io::Result<Vec<SnapshotFile>> {
 /// State of reading an image into the channel.
 struct ImageReader<'a> {
     buffers: &'a mpsc::Sender<io::Result<Bytes>>,
+    /// Counts the steps that show that the transfer has not stalled.
+    progress: &'a AtomicU64,
     /// `None` if an earlier transfer has already verified the image.
     inspection: Option<Inspection<'a>>,
-    /// Number of bytes read so far.
+    /// Number of bytes read or skipped so far.
     bytes: u64,
     pace: RateLimiter,
 }
 
 impl ImageReader<'_> {
+    /// Puts bytes into the channel. Returns false if it is closed.
+    fn pass_on(&self, bytes: Vec<u8>) -> bool {
+        let is_open = self.buffers.blocking_send(Ok(bytes.into())).is_ok();
+        self.progress.fetch_add(1, Ordering::Relaxed);
+        is_open
+    }
+
+    /// Verifies as much of the image as the receiver has kept. An equal hash shows only that its
+    /// files are those of this member, not that they are undamaged.
+    fn skip(&mut self, bytes: u64) -> Result<(), SendError> {
+        let Some(inspection) = &mut self.inspection else { return Ok(()) };
+        while self.bytes < bytes && !self.buffers.is_closed() {
+            let length = (bytes - self.bytes).min(BUFFER_BYTES as u64);
+            // A byte that is sent is read twice, so twice the rate is the same load on the disk.
+            thread::sleep(self.pace.wait(length / 2, Instant::now()));
+            self.bytes += length;
+            inspection.read_to(self.bytes)?;
+            self.progress.fetch_add(1, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+
     /// Reads a file into the channel and returns its hash. Returns `None` if the channel is closed.
-    fn read_file(&mut self, path: &Path, size: u64) -> Result<Option<Bytes>, SendError> {
+    fn read_file(&mut self, path: &Path, size: u64) -> Result<Option<Hash>, SendError> {
         let mut file = File::open(path)?;
         let mut hash = Sha256::new();
         let mut rest = size;
@@ -239,7 +340,7 @@ impl ImageReader<'_> {
             hash.update(&buffer);
             rest -= length;
             self.bytes += length;
-            if self.buffers.blocking_send(Ok(buffer.into())).is_err() {
+            if !self.pass_on(buffer) {
                 return Ok(None);
             }
             // Verifies as much as was sent, so that the load on the disk stays even.
@@ -247,7 +348,7 @@ impl ImageReader<'_> {
                 inspection.read_to(self.bytes)?;
             }
         }
-        Ok(Some(Bytes::copy_from_slice(&hash.finalize())))
+        Ok(Some(hash.finalize().into()))
     }
 }
 
@@ -260,8 +361,10 @@ fn unread(path: &Path, cause: io::Error) -> SendError {
     }
 }
 
-/// Rate limiter that keeps a transfer to [`MAX_RATE`].
+/// Rate limiter of a transfer.
 struct RateLimiter {
+    /// Bytes per second; 0 means no limit.
+    rate: u64,
     /// Time at which the next bytes may be read.
     due: Instant,
 }
@@ -269,8 +372,11 @@ struct RateLimiter {
 impl RateLimiter {
     /// Returns the time to wait before reading these bytes.
     fn wait(&mut self, bytes: u64, now: Instant) -> Duration {
+        if self.rate == 0 {
+            return Duration::ZERO;
+        }
         let from = self.due.max(now.checked_sub(MADE_UP).unwrap_or(now));
-        self.due = from + Duration::from_secs_f64(bytes as f64 / MAX_RATE);
+        self.due = from + Duration::from_secs_f64(bytes as f64 / self.rate as f64);
         from.saturating_duration_since(now)
     }
 }
@@ -284,10 +390,10 @@ mod tests {
     #[test]
     fn snapshots_are_sent_at_a_limited_rate() {
         let begun = Instant::now();
-        let mut pace = RateLimiter { due: begun };
+        let mut pace = RateLimiter { rate: 7_000_000, due: begun };
         let send = |pace: &mut RateLimiter, mut now: Instant| {
             for _ in 0..=100 {
-                now += pace.wait(MAX_RATE as u64 / 100, now);
+                now += pace.wait(70_000, now);
             }
             now
         };
@@ -313,6 +419,8 @@ mod tests {
             format: 1,
             dir: dir.path().to_owned(),
             sound: Arc::new(AtomicBool::new(true)),
+            sent: SentHashes::default(),
+            rate: 0,
         };
         let failure = send_within(&client, transfer, Duration::from_millis(50)).await.unwrap_err();
         let SendError::Failed(why) = failure else { panic!("{failure:?}") };

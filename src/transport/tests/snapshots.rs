@@ -1,5 +1,7 @@
 //! Tests of transferring snapshot images between members.
 
+mod resuming;
+
 use std::{
     fs,
     path::{Path, PathBuf},
@@ -49,6 +51,17 @@ fn is_empty(dir: &Path) -> bool {
     fs::read_dir(dir).expect("readable").next().is_none()
 }
 
+/// Waits until a member has finished with the transfer that it was receiving.
+async fn until_idle(node: &Node) {
+    loop {
+        let answer = node.post("/raft/snapshot/kept", 1).send().await.expect("an answer");
+        if answer.status() != StatusCode::CONFLICT {
+            answer.bytes().await.expect("a whole list");
+            return;
+        }
+    }
+}
+
 async fn send(from: &Node, to: &Node, dir: &Path) -> Result<(), String> {
     send_inspected(from, to, dir, &Arc::new(AtomicBool::new(true))).await.map_err(|failure| {
         let SendError::Failed(why) = failure else { panic!("{failure:?}") };
@@ -62,15 +75,21 @@ async fn send_inspected(
     dir: &Path,
     sound: &Arc<AtomicBool>,
 ) -> Result<(), SendError> {
-    let transfer = Transfer {
+    let transfer = Transfer { sound: Arc::clone(sound), ..transfer_of(from, to, dir) };
+    snapshot::send(&client(), transfer).await
+}
+
+fn transfer_of(from: &Node, to: &Node, dir: &Path) -> Transfer {
+    Transfer {
         url: to.url.clone(),
         identity: identity(from.id),
         message: snapshot_message(from.id, to.id),
         format: 2,
         dir: dir.to_owned(),
-        sound: Arc::clone(sound),
-    };
-    snapshot::send(&client(), transfer).await
+        sound: Arc::new(AtomicBool::new(true)),
+        sent: snapshot::SentHashes::default(),
+        rate: 0,
+    }
 }
 
 /// Returns a checkpoint of a database, and its largest file.
@@ -126,9 +145,7 @@ async fn sending_a_damaged_checkpoint_fails() {
     let failure = send_inspected(&one, &two, &image, &sound).await.expect_err("damaged");
     assert!(matches!(failure, SendError::Damaged(_)), "{failure:?}");
     assert!(!sound.load(Ordering::Relaxed));
-    while !is_empty(two.snapshot_dir.path()) {
-        tokio::task::yield_now().await;
-    }
+    until_idle(&two).await;
     assert!(two.snapshots.try_recv().is_err(), "it was taken over");
 
     fs::write(&table, content).expect("writable");
