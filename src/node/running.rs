@@ -34,7 +34,7 @@ use crate::{
     proto::Identity,
     raftlog::{LogWriter, Persist, RaftLog, Recovered, Watermark},
     replica::{Options, Replica},
-    storage::rocks::RocksEngine,
+    storage::{Engine as _, rocks::RocksEngine},
     transport::{self, Directory, Inbox, Outboxes},
     watch::Options as WatchOptions,
 };
@@ -61,7 +61,7 @@ impl Parts {
         let (alarms, corruption_mark) = CorruptionMark::new(self.config.id, machine.alarms());
         let (watch_feed, watching) =
             self.watching(&machine, &databases, corruption_mark.clone())?;
-        let (waiters, check) = (Waiters::new(self.config.id, nonce), self.check_wiring());
+        let (waiters, check) = (Waiters::new(self.config.id, nonce), self.check_wiring(&databases));
         let apply_thread = ApplyThread {
             machine,
             parts: Arc::clone(self),
@@ -305,9 +305,18 @@ impl Parts {
         }
     }
 
-    fn check_wiring(&self) -> Wiring {
+    fn check_wiring(&self, databases: &Arc<RwLock<Databases>>) -> Wiring {
+        let databases = Arc::clone(databases);
+        let data_dir = self.data_dir.clone();
+        let quota = self.config.quota_backend_bytes;
+        let room = move || match quota {
+            0 => data_dir.free_bytes(),
+            _ => {
+                quota.saturating_sub(databases.read().state.size_bytes()).min(data_dir.free_bytes())
+            }
+        };
         let (stop, metrics) = (self.stop.clone(), self.metrics.clone());
-        Wiring::new(self.config.id, stop, metrics, self.logger.clone())
+        Wiring::new(self.config.id, Box::new(room), stop, metrics, self.logger.clone())
     }
 
     fn spawn_all(&self, (log, apply, snapshot, raft, check): Threads) -> Result<(), Fatal> {

@@ -6,6 +6,7 @@
 //! one point in time.
 
 mod budget;
+mod bulk_read;
 mod byte_interval;
 mod deferred_delete;
 mod directory;
@@ -55,6 +56,7 @@ use small_files::Examined;
 use wal_prealloc::Room;
 
 pub use budget::Budget;
+pub use bulk_read::bulk_read;
 pub use directory::{create_directory, sync_directory, unshared_bytes};
 pub use image::{Image, Inspection};
 

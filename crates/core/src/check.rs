@@ -113,6 +113,13 @@ impl Comparison {
         self.judge()
     }
 
+    /// Returns whether a member has not reported for the newest mark yet.
+    pub fn awaits_reports(&self) -> bool {
+        let Some(mark) = &self.mark else { return false };
+        let has_reported = |id| self.reports.get(id).is_some_and(|it| it.position == mark.position);
+        !mark.voters.iter().chain(&mark.learners).all(has_reported)
+    }
+
     /// Returns the verdicts that follow from the reports and were not returned before.
     fn judge(&mut self) -> Vec<Verdict> {
         let Some(mark) = &mut self.mark else { return Vec::new() };

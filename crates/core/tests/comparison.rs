@@ -156,3 +156,17 @@ fn reports_of_nonmembers_at_the_mark_are_ignored() {
     assert_eq!(comparison.report(report(2, 20, RIGHT)), [Agreed(20)]);
     assert_eq!(comparison.report(report(4, 20, WRONG)), [MarkedCorrupt(4)]);
 }
+
+#[test]
+fn reports_are_awaited_until_every_member_has_sent_one_for_the_newest_mark() {
+    let mut comparison = Comparison::default();
+    assert!(!comparison.awaits_reports());
+    for index in [10, 20] {
+        comparison.begin(at(index), &members(2, 1));
+        for member in 1..=3 {
+            assert!(comparison.awaits_reports());
+            comparison.report(report(member, index, RIGHT));
+        }
+        assert!(!comparison.awaits_reports());
+    }
+}

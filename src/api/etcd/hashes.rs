@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 use tonic::Status;
 
 use super::{Etcd, status::Error, to_wire};
-use crate::{machine::KvHash, proto::etcdserverpb::HashKvResponse};
+use crate::{machine::KvHash, proto::etcdserverpb::HashKvResponse, storage::rocks::bulk_read};
 
 /// Number of hashes that a member remembers.
 const REMEMBERED: usize = 10;
@@ -40,7 +40,9 @@ impl Etcd {
         } else {
             // metastore's own hash stays, so that members of different versions can be compared.
             let view = self.examine()?;
-            self.scan(move || view.hash_kv(revision)).await?.map_err(|why| self.refused(why))?
+            self.scan(move || bulk_read(|| view.hash_kv(revision)))
+                .await?
+                .map_err(|why| self.refused(why))?
         };
         Ok(HashKvResponse {
             header: Some(self.header(hash.revision)),
@@ -64,7 +66,7 @@ impl Etcd {
             return Ok(KvHash { revision: self.sound(view.revision())?, ..known });
         }
         let scratch = self.handle().scratch_dir().to_path_buf();
-        let ruled = self.scan(move || view.checksum(revision, &scratch)).await?;
+        let ruled = self.scan(move || bulk_read(|| view.checksum(revision, &scratch))).await?;
         let hash = ruled.map_err(|refused| self.refused(refused))?.map_err(|cause| {
             Status::internal(format!("etcdserver: cannot sort keys in a temporary file: {cause}"))
         })?;

@@ -23,6 +23,7 @@ use crate::{
         },
         outcome::Result as Is,
     },
+    storage::rocks::bulk_read,
 };
 
 pub use downgrade::cluster_version;
@@ -151,7 +152,7 @@ impl Maintenance for Etcd {
     async fn hash(&self, request: Request<HashRequest>) -> Result<Response<HashResponse>, Status> {
         self.for_request(&request).check_admin()?;
         let view = self.examine()?;
-        let hash = self.scan(move || view.hash()).await?;
+        let hash = self.scan(move || bulk_read(|| view.hash())).await?;
         let (first, _) = hash.hash.split_first_chunk().unwrap_or((&[0; 4], &[]));
         Ok(Response::new(HashResponse {
             header: Some(self.header(hash.revision)),

@@ -34,7 +34,10 @@ use crate::{
     error::Rejected,
     machine::{BackupError, Exported, View},
     proto::etcdserverpb::SnapshotResponse,
-    storage::{bolt, rocks::RocksEngine},
+    storage::{
+        bolt,
+        rocks::{RocksEngine, bulk_read},
+    },
 };
 
 /// Maximum number of snapshots that are written and sent at once; others wait. Each takes disk
@@ -185,7 +188,7 @@ fn make(
         let what = format!("create a file in {}", scratch.display());
         BackupError::File(bolt::Error::Io(what, cause))
     })?;
-    view.export_as(version, file, scratch, &mut |_| {
+    let mut check = |_| {
         if is_abandoned.load(Ordering::Relaxed) {
             return Err("the client disconnected".to_owned());
         }
@@ -201,7 +204,8 @@ fn make(
             // If the free space is unknown, the write itself will fail on a full disk.
             _ => Ok(()),
         }
-    })
+    };
+    bulk_read(|| view.export_as(version, file, scratch, &mut check))
 }
 
 /// Sends a file chunk by chunk, for as long as the client takes them.

@@ -20,6 +20,7 @@ use super::{
 use crate::{
     metrics::NodeStatus,
     proto::{Compact, command::Op, etcdserverpb::AlarmMember, outcome::Result as Is},
+    storage::rocks::bulk_read,
 };
 
 /// Maximum size of a compaction request in bytes: a number, with room to spare.
@@ -115,7 +116,7 @@ async fn hash(api: &Api) -> Result<Response, Refusal> {
     let hashing = move || {
         // Held by the hashing itself, not by the request, which the client may abandon.
         let _permit = permit;
-        view.hash()
+        bulk_read(|| view.hash())
     };
     let hash = api.read_aside(hashing).await?;
     let view = HashView {

@@ -7,7 +7,9 @@
 //! | module | job |
 //! |---|---|
 //! | `thread` | hashes the state at each mark |
+//! | `pace` | decides when a hash pauses, and when it gives up |
 //! | `task` | proposes marks, delivers the reports, and compares them on the leader |
 
+mod pace;
 pub mod task;
 pub mod thread;

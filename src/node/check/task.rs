@@ -11,10 +11,10 @@ use std::{
 use raft::StateRole;
 use tokio::{
     sync::{mpsc, watch},
-    time::timeout,
+    time::{Instant, timeout},
 };
 
-use super::thread::Marked;
+use super::thread::{Hashing, Marked};
 use crate::{
     check::{Comparison, Hash, Report, Verdict},
     machine,
@@ -38,6 +38,10 @@ const DELIVERY_PAUSE: Duration = Duration::from_secs(1);
 /// it is raising an alarm. Members whose reports are refused try again.
 pub(in crate::node) const MAX_WAITING_REPORTS: usize = 64;
 
+/// Time for which the leader waits for missing reports, as a multiple of the time of its own hash. The
+/// next mark would end the comparison, and a slower member would never be checked.
+const PATIENCE: u32 = 8;
+
 /// Inputs of the tasks.
 pub(in crate::node) struct CheckInputs {
     /// Newest mark applied on this member.
@@ -47,7 +51,7 @@ pub(in crate::node) struct CheckInputs {
     /// Reports of all members to this one.
     pub reports: mpsc::Receiver<Report>,
     /// Whether this member is hashing its state.
-    pub busy: Arc<AtomicBool>,
+    pub hashing: watch::Receiver<Hashing>,
 }
 
 impl Parts {
@@ -59,12 +63,13 @@ impl Parts {
     ) {
         let parts = Arc::clone(self);
         tokio::spawn(async move {
-            let CheckInputs { applied, own, reports, busy } = checking;
+            let CheckInputs { applied, own, reports, hashing } = checking;
+            let awaits_reports = AtomicBool::new(false);
             let checked = async {
                 tokio::join!(
-                    parts.propose_marks(&running, applied.clone(), &busy),
+                    parts.propose_marks(&running, applied.clone(), &hashing, &awaits_reports),
                     parts.deliver_reports(&running, own),
-                    parts.compare(&running, applied, reports)
+                    parts.compare(&running, applied, reports, &awaits_reports)
                 )
             };
             parts.cancel.run_until_cancelled(checked).await;
@@ -72,25 +77,36 @@ impl Parts {
     }
 
     /// Proposes a mark while this member leads, whenever no mark of any leader was applied for an
-    /// interval.
+    /// interval and the last check is over.
     async fn propose_marks(
         &self,
         running: &Running,
         mut applied: watch::Receiver<Option<Marked>>,
-        busy: &AtomicBool,
+        hashing: &watch::Receiver<Hashing>,
+        awaits_reports: &AtomicBool,
     ) {
         let interval = self.config.corruption_check_interval;
         if interval.is_zero() {
             return;
         }
+        let mut marked_at = Instant::now();
         loop {
             match timeout(interval, applied.changed()).await {
-                Ok(Ok(())) => continue,
+                Ok(Ok(())) => {
+                    marked_at = Instant::now();
+                    continue;
+                }
                 // The apply thread is gone.
                 Ok(Err(_)) => return,
                 Err(_) => {}
             }
-            if reign(&running.role).is_none() || busy.load(Ordering::Acquire) {
+            let is_over = match *hashing.borrow() {
+                Hashing::Busy => false,
+                Hashing::Idle(took) => {
+                    !awaits_reports.load(Ordering::Relaxed) || marked_at.elapsed() > took * PATIENCE
+                }
+            };
+            if reign(&running.role).is_none() || !is_over {
                 continue;
             }
             if let Err(why) = self.handle.submit(Op::CheckState(CheckState {})).await {
@@ -137,6 +153,7 @@ impl Parts {
         running: &Running,
         mut applied: watch::Receiver<Option<Marked>>,
         mut reports: mpsc::Receiver<Report>,
+        awaits_reports: &AtomicBool,
     ) {
         let mut comparison = Comparison::default();
         let mut compared_in = None;
@@ -165,6 +182,7 @@ impl Parts {
             let begun =
                 marked.map(|Marked { position, members }| comparison.begin(position, &members));
             let added = reported.map(|report| comparison.report(report));
+            awaits_reports.store(comparison.awaits_reports(), Ordering::Relaxed);
             for verdict in begun.into_iter().chain(added).flatten() {
                 self.carry_out(verdict).await;
             }

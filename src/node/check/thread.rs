@@ -1,27 +1,31 @@
 //! Thread that hashes the state at each mark of the consistency check.
 
 use std::{
+    cell::Cell,
     fmt,
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering},
         mpsc::{Receiver, Sender, SyncSender, TrySendError, channel, sync_channel},
     },
-    time::Instant,
+    thread,
+    time::{Duration, Instant},
 };
 
 use slog::Logger;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
-use super::task::{CheckInputs, MAX_WAITING_REPORTS};
+use super::{
+    pace::{Pace, TURN},
+    task::{CheckInputs, MAX_WAITING_REPORTS},
+};
 use crate::{
     check::Report,
     error::Fatal,
     machine::View,
     metrics::Metrics,
     proto::{LogPosition, Members},
-    storage::rocks::RocksEngine,
+    storage::rocks::{RocksEngine, bulk_read},
 };
 
 /// Mark that this member has applied, with the members at that position.
@@ -52,13 +56,24 @@ impl fmt::Debug for Freeze {
     }
 }
 
+/// Returns the bytes by which the data can grow before the disk or the quota is full.
+pub(in crate::node) type Room = Box<dyn Fn() -> u64 + Send>;
+
+/// Activity of the thread.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::node) enum Hashing {
+    Busy,
+    /// The last hash took this long.
+    Idle(Duration),
+}
+
 /// Hashes frozen states, one at a time. Another task reports the results.
 pub(in crate::node) struct CheckThread {
     marks: Receiver<Freeze>,
     /// Newest hash of this member.
     own: watch::Sender<Option<Report>>,
-    /// Whether the thread is hashing.
-    busy: Arc<AtomicBool>,
+    activity: watch::Sender<Hashing>,
+    room: Room,
     /// Aborts a hash in progress.
     stop: CancellationToken,
     member: u64,
@@ -69,6 +84,7 @@ pub(in crate::node) struct CheckThread {
 /// Reason why there is no hash.
 enum Ended {
     Stopping,
+    OutOfRoom,
     Fatal(Fatal),
 }
 
@@ -88,25 +104,24 @@ pub(in crate::node) struct Wiring {
 }
 
 impl Wiring {
-    pub fn new(member: u64, stop: CancellationToken, metrics: Metrics, logger: Logger) -> Self {
+    pub fn new(
+        member: u64,
+        room: Room,
+        stop: CancellationToken,
+        metrics: Metrics,
+        logger: Logger,
+    ) -> Self {
         // Without a buffer, an idle thread takes a mark at once or nobody does. So at most one view
         // is ever kept frozen.
         let (hashing, marks) = sync_channel(0);
         let (applied_sender, applied) = watch::channel(None);
         let (own_sender, own) = watch::channel(None);
         let (reports_sender, reports) = mpsc::channel(MAX_WAITING_REPORTS);
-        let busy = Arc::new(AtomicBool::new(false));
-        let thread = CheckThread {
-            marks,
-            own: own_sender,
-            busy: Arc::clone(&busy),
-            stop,
-            member,
-            metrics,
-            logger,
-        };
+        let activity = watch::Sender::new(Hashing::Idle(Duration::ZERO));
+        let checking = CheckInputs { applied, own, reports, hashing: activity.subscribe() };
+        let thread =
+            CheckThread { marks, own: own_sender, activity, room, stop, member, metrics, logger };
         let marks = Marks { hashing, applied: applied_sender };
-        let checking = CheckInputs { applied, own, reports, busy };
         Self { marks, thread, reports: reports_sender, checking }
     }
 }
@@ -136,26 +151,52 @@ impl CheckThread {
     /// Hashes states until the apply thread is gone.
     pub fn run(self) -> Result<(), Fatal> {
         while let Ok(freeze) = self.marks.recv() {
-            self.busy.store(true, Ordering::Release);
+            let begun = Instant::now();
+            self.activity.send_replace(Hashing::Busy);
             let hashed = self.hash(freeze);
-            self.busy.store(false, Ordering::Release);
+            self.activity.send_replace(Hashing::Idle(begun.elapsed()));
             match hashed {
                 Ok(report) => drop(self.own.send_replace(Some(report))),
                 Err(Ended::Stopping) => return Ok(()),
+                Err(Ended::OutOfRoom) => slog::warn!(
+                    self.logger,
+                    "stopped hashing the state for the consistency check, because that keeps old \
+                     data on the disk and space is getting short; provide more disk space or quota"
+                ),
                 Err(Ended::Fatal(fatal)) => return Err(fatal),
             }
         }
         Ok(())
     }
 
+    /// Sleeps, unless the node stops.
+    fn rest(&self, pause: Duration) -> Result<(), Ended> {
+        let end = Instant::now() + pause;
+        while !self.stop.is_cancelled() {
+            let left = end.saturating_duration_since(Instant::now());
+            if left.is_zero() {
+                return Ok(());
+            }
+            thread::sleep(left.min(TURN));
+        }
+        Err(Ended::Stopping)
+    }
+
     fn hash(&self, freeze: Freeze) -> Result<Report, Ended> {
         let Freeze { view, position, frozen } = freeze;
         let begun = Instant::now();
-        let go_on = || match self.stop.is_cancelled() {
-            true => Err(Ended::Stopping),
-            false => Ok(()),
+        let pace = Pace { room_at_start: (self.room)() };
+        let turn_begun = Cell::new(begun);
+        let go_on = || {
+            let turn = turn_begun.get().elapsed();
+            if turn >= TURN {
+                let pause = pace.pause(turn, begun.elapsed(), (self.room)(), rand::random());
+                self.rest(pause.ok_or(Ended::OutOfRoom)?)?;
+                turn_begun.set(Instant::now());
+            }
+            Ok::<_, Ended>(())
         };
-        let hashed = view.hash_as_of(|| drop(frozen), &go_on)?;
+        let hashed = bulk_read(|| view.hash_as_of(|| drop(frozen), &go_on))?;
         if hashed.position != position {
             return Err(Ended::Fatal(Fatal::new(
                 format!(

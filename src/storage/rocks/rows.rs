@@ -91,6 +91,9 @@ impl Options {
         // SAFETY: This only allocates.
         let options = NonNull::new(unsafe { ffi::rocksdb_readoptions_create() });
         let options = Self(options.expect("C++ would have thrown"));
+        let fills_cache = u8::from(super::bulk_read::fills_cache());
+        // SAFETY: The options are valid.
+        unsafe { ffi::rocksdb_readoptions_set_fill_cache(options.0.as_ptr(), fills_cache) };
         if let Some(snapshot) = snapshot {
             // SAFETY: Both are valid, and each read with the options borrows the snapshot.
             unsafe {
