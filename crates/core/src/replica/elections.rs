@@ -159,7 +159,7 @@ impl<E: Engine> Replica<E> {
             self.answer_request(request, voters.len());
         }
         let may_lead = self.node.raft.promotable() && self.may_campaign();
-        if !may_lead || self.defers_to_others() {
+        if !may_lead || self.defers_to_others() || self.is_catching_up() {
             return;
         }
         let own = self.options.id;
