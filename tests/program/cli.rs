@@ -45,7 +45,7 @@ fn assert_refused(arguments: &[&str], environment: &[(&str, &str)], reason: &str
 }
 
 /// Every option with its default in `--help`, and an invalid value.
-const OPTIONS: [(&str, &str, &str); 18] = [
+const OPTIONS: [(&str, &str, &str); 19] = [
     ("id", "1", "0"),
     ("cluster", "http://127.0.0.1:12379", "a:1"),
     ("join", "false", "perhaps"),

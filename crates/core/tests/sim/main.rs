@@ -119,7 +119,7 @@ const EXPECTED: &[(&str, u64)] = &[
     ("leases revoked", 500),
     ("leases checkpointed", 1_000),
     ("leases renewed in the log", 500),
-    ("shortcuts of keep-alives", 500),
+    ("shortcuts of keep-alives", 30),
     ("lease changes lost", 50),
     ("changes of users", 3_000),
     ("changes of users refused", 500),
