@@ -21,8 +21,9 @@ use std::{
 const PIECE_BYTES: u64 = 1 << 20;
 const PIECE_PAUSE: Duration = Duration::from_millis(5);
 
-/// Interval between checks whether a file is still used under its other name.
-const LOOK_AGAIN: Duration = Duration::from_millis(100);
+/// Interval between checks whether a file is still used under its other name. The open
+/// write-ahead log always is, so an idle member wakes at this interval.
+const LOOK_AGAIN: Duration = Duration::from_millis(500);
 
 /// Path to delete, once the path `after` no longer exists.
 struct Removal {

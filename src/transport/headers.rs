@@ -1,6 +1,8 @@
 //! HTTP headers with which members identify themselves, and report their protocols and durable
 //! state.
 
+use std::time::Duration;
+
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use reqwest::RequestBuilder;
 
@@ -30,6 +32,10 @@ pub(super) const LINEAGE: &str = "x-metastore-lineage";
 /// because of an older copy, the newer state that the receiver is known to have had. Members of
 /// earlier versions do not send this header.
 const DURABLE_STATE: &str = "x-metastore-promises";
+
+/// Milliseconds without data after which the sender of the header ends a stream, on its request and
+/// its answer. Members of earlier versions do not send this header.
+pub(super) const SILENCE: &str = "x-metastore-silence-ms";
 
 /// Maximum length of a peer URL in a header, in bytes.
 const MAX_URL_BYTES: usize = 1024;
@@ -113,6 +119,11 @@ pub(super) fn url(headers: &HeaderMap) -> Option<String> {
     let url = headers.get(URL)?.to_str().ok().filter(|url| url.len() <= MAX_URL_BYTES)?;
     let (scheme, _) = url.split_once("://")?;
     matches!(scheme, "http" | "https" | "unix" | "unixs").then(|| url.to_owned())
+}
+
+/// Returns how long the other end of a stream waits for data, if the headers say so.
+pub(super) fn silence(headers: &HeaderMap) -> Option<Duration> {
+    number(headers, SILENCE).ok().map(Duration::from_millis)
 }
 
 /// Returns the durable state from the headers, if there is one.

@@ -147,7 +147,7 @@ pub struct Joined {
 /// Intervals and timeouts of peer connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timing {
-    /// Interval at which both ends of an idle stream send a keep-alive.
+    /// Heartbeat interval of raft.
     pub heartbeat: Duration,
     /// Election timeout of raft.
     pub election: Duration,
@@ -159,4 +159,24 @@ impl Timing {
     pub fn silence(&self) -> Duration {
         self.election * 2
     }
+
+    /// Returns the interval of keep-alives on a stream whose other end waits for data this long: a
+    /// quarter of the shorter wait, since members may differ in their timeouts. Keep-alives are most
+    /// of the work of an idle member.
+    fn keep_alive(&self, peer_silence: Option<Duration>) -> Duration {
+        let silence = peer_silence.unwrap_or_default().min(self.silence());
+        (silence / 4).max(self.heartbeat)
+    }
+}
+
+#[cfg(test)]
+#[test]
+fn keep_alives_are_as_rare_as_both_ends_allow() {
+    let millis = Duration::from_millis;
+    let timing = Timing { heartbeat: millis(100), election: millis(1000) };
+    assert_eq!(timing.keep_alive(Some(millis(2000))), millis(500));
+    assert_eq!(timing.keep_alive(Some(millis(600))), millis(150));
+    assert_eq!(timing.keep_alive(Some(Duration::MAX)), millis(500));
+    assert_eq!(timing.keep_alive(Some(millis(1))), millis(100));
+    assert_eq!(timing.keep_alive(None), millis(100), "an earlier version");
 }

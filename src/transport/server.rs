@@ -405,12 +405,14 @@ impl Server {
             older.cancel();
         }
         let (alive, signs) = mpsc::channel::<()>(1);
+        let silence = self.options.timing.silence();
+        let keep_alive = self.options.timing.keep_alive(headers::silence(request.headers()));
         let body = request.into_body().into_data_stream();
-        let frames = FrameReader::new(body, MAX_FRAME_BYTES, self.options.timing.silence());
+        let frames = FrameReader::new(body, MAX_FRAME_BYTES, silence);
         let server = Arc::clone(self);
         tokio::spawn(async move {
             let from = caller.from;
-            let reading = server.read_stream(&caller, &joined, frames, &alive);
+            let reading = read_stream(&caller, &joined, frames, &alive, keep_alive);
             if let Some(Err(error)) = end.run_until_cancelled(reading).await {
                 joined.directory.traffic(from).receive_failures.inc();
                 if server.malformed.pass() {
@@ -426,39 +428,41 @@ impl Server {
         let signs = stream::unfold(signs, |mut signs| async move {
             signs.recv().await.map(|()| (Ok::<_, Infallible>(Bytes::from_static(b".")), signs))
         });
-        Ok(Body::from_stream(signs).into_response())
+        let silence = [(headers::SILENCE, silence.as_millis().to_string())];
+        Ok((silence, Body::from_stream(signs)).into_response())
     }
+}
 
-    async fn read_stream(
-        &self,
-        caller: &Caller,
-        joined: &Joined,
-        mut frames: FrameReader,
-        alive: &mpsc::Sender<()>,
-    ) -> io::Result<()> {
-        let traffic = joined.directory.traffic(caller.from);
-        let mut heartbeat = time::interval(self.options.timing.heartbeat);
-        heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        loop {
-            tokio::select! {
-                frame = frames.next() => match frame? {
-                    Some(frame) if frame.is_empty() => {}
-                    Some(frame) => {
-                        traffic.received_bytes.inc_by((frame::HEAD_BYTES + frame.len()) as u64);
-                        deliver(&frame, caller, joined)?;
-                    }
-                    None => return Ok(()),
-                },
-                _ = heartbeat.tick() => {
-                    // A peer without a stream surveys, and so finds the cause of the suspension.
-                    if joined.inbox.suspension().is_some() {
-                        return Ok(());
-                    }
-                    // If the last byte is still unread, another one adds no information.
-                    let _full = alive.try_send(());
+/// Delivers the messages of a stream, and sends a sign of life through `alive` at each `keep_alive`.
+async fn read_stream(
+    caller: &Caller,
+    joined: &Joined,
+    mut frames: FrameReader,
+    alive: &mpsc::Sender<()>,
+    keep_alive: Duration,
+) -> io::Result<()> {
+    let traffic = joined.directory.traffic(caller.from);
+    let mut keep_alive = time::interval(keep_alive);
+    keep_alive.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        tokio::select! {
+            frame = frames.next() => match frame? {
+                Some(frame) if frame.is_empty() => {}
+                Some(frame) => {
+                    traffic.received_bytes.inc_by((frame::HEAD_BYTES + frame.len()) as u64);
+                    deliver(&frame, caller, joined)?;
                 }
-                () = alive.closed() => return Ok(()),
+                None => return Ok(()),
+            },
+            _ = keep_alive.tick() => {
+                // A peer without a stream surveys, and so finds the cause of the suspension.
+                if joined.inbox.suspension().is_some() {
+                    return Ok(());
+                }
+                // If the last byte is still unread, another one adds no information.
+                let _full = alive.try_send(());
             }
+            () = alive.closed() => return Ok(()),
         }
     }
 }

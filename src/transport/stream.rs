@@ -233,6 +233,8 @@ impl Lane {
         if let Some(lineage) = self.presented.as_deref() {
             request = request.header(headers::LINEAGE, lineage);
         }
+        let silence = context.timing.silence();
+        let request = request.header(headers::SILENCE, silence.as_millis().to_string());
         let own_url = context.directory.own_url();
         let request = headers::with_durable_state(request, &context.directory.durable_state());
         let request = headers::with_url(request, own_url).body(Body::wrap_stream(batches));
@@ -248,7 +250,6 @@ impl Lane {
             context.inbox.internal(Event::Speaks { member: self.peer, newest });
             Ok(response)
         };
-        let silence = context.timing.silence();
         let response = time::timeout(silence, exchange)
             .await
             .unwrap_or_else(|_| Err(CallError::Failed(format!("no answer for {silence:?}"))))?;
@@ -287,13 +288,13 @@ impl Lane {
         batch: &mut BytesMut,
     ) -> Ended {
         let timing = self.context.timing;
-        let mut keep_alive = time::interval(timing.heartbeat);
+        let mut keep_alive =
+            time::interval(timing.keep_alive(headers::silence(response.headers())));
         keep_alive.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut silence = pin!(time::sleep(timing.silence()));
         let context = Arc::clone(&self.context);
         let mut moved = pin!(context.until_moved(self.peer, url));
         let mut lapsed = pin!(self.lapse.clone().occurred());
-        let mut wrote = false;
         let ended = loop {
             tokio::select! {
                 heard = response.chunk() => match heard {
@@ -315,17 +316,13 @@ impl Lane {
                     Ok(permit) => {
                         self.traffic.sent_bytes.inc_by(batch.len() as u64);
                         permit.send(batch.split().freeze());
-                        wrote = true;
                     }
                     Err(_closed) => return Ended::Broke("the connection broke".to_owned()),
                 },
                 _ = keep_alive.tick() => {
-                    if !wrote && batch.is_empty() {
-                        // If the channel is full, the stream is not idle. If it is closed, the
-                        // response reports the failure.
-                        let _unsent = frames.try_send(frame::KEEP_ALIVE);
-                    }
-                    wrote = false;
+                    // If the channel is full, the stream is not idle. If it is closed, the
+                    // response reports the failure.
+                    let _unsent = frames.try_send(frame::KEEP_ALIVE);
                 }
                 why = lapsed.as_mut() => return Ended::Broke(why),
                 url = moved.as_mut() => break Ended::Moved(url),

@@ -50,10 +50,13 @@ impl News {
 }
 
 impl LeaseFeed {
-    /// Reports a tick of the raft clock.
+    /// Reports a tick of the raft clock. Only a leader counts time, so a follower's keeper sleeps on.
     pub fn tick(&self) {
-        self.shared.news.lock().ticked = true;
-        self.shared.wake.notify_one();
+        let mut news = self.shared.news.lock();
+        if news.leads.is_some() {
+            news.ticked = true;
+            self.shared.wake.notify_one();
+        }
     }
 
     /// Reports a change of role, term or leader. Called before any answer that the replica gives in
@@ -187,10 +190,13 @@ mod tests {
     }
 
     #[test]
-    fn missed_ticks_are_merged_into_one() {
+    fn only_a_leader_gets_ticks_and_missed_ones_are_merged() {
         let feed = LeaseFeed::default();
-        (0..5).for_each(|_| feed.tick());
-        assert_eq!(kinds(&feed), "leads 0, tick");
+        feed.tick();
         assert_eq!(kinds(&feed), "leads 0");
+        feed.role(&leader(1));
+        (0..5).for_each(|_| feed.tick());
+        assert_eq!(kinds(&feed), "leads 1, tick");
+        assert_eq!(kinds(&feed), "leads 1");
     }
 }
