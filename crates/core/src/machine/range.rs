@@ -168,8 +168,10 @@ fn select<R: Reader>(
 ) -> Stopped<u64> {
     let request = selection.request;
     if let Keys::One(key) = keys {
-        // A single value may be large, so it is moved, not copied.
-        let record = if request.keys_only { at.get_without_value(key)? } else { at.get(key)? };
+        // A sort by value counts the value towards the size, so every member must read it, and not
+        // only one that has it cached. It may be large, so it is moved, not copied.
+        let needs_value = !request.keys_only || selection.sorts_by_value();
+        let record = if needs_value { at.get(key)? } else { at.get_without_value(key)? };
         let Some(record) = record else { return Ok(0) };
         if passes(request, &PairRef::new(key, &record)) {
             selection.offer(KeyValue::from((key.clone(), record)))?;

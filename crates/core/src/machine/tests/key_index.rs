@@ -8,7 +8,13 @@ use super::{
 };
 use crate::{
     machine::{StateMachine, store::key_index, store_founders, stored_format},
-    proto::{etcdserverpb::RangeRequest, mvccpb::KeyValue},
+    proto::{
+        etcdserverpb::{
+            RangeRequest,
+            range_request::{SortOrder, SortTarget},
+        },
+        mvccpb::KeyValue,
+    },
     storage::{Batch, Engine, Family, Reader, keys, memory::MemoryEngine},
 };
 
@@ -80,6 +86,41 @@ fn a_conversion_survives_a_crash_after_any_write() {
                 break;
             }
             restarted.convert(0).unwrap();
+        }
+    }
+}
+
+/// In a transaction that writes, a difference here would make the members diverge.
+#[test]
+fn the_size_limit_refuses_the_same_reads_whatever_a_member_has_cached_or_indexed() {
+    let written = || {
+        let mut machine = filled();
+        upgrade(&mut machine);
+        apply(&mut machine, vec![put(b"b", &[7; 2000]), put(b"c", &large(3))]);
+        machine
+    };
+    let unconverted = written();
+    let mut cached = written();
+    cached.convert(usize::MAX).unwrap();
+    cached.flush().unwrap();
+    let restarted = || StateMachine::open(cached.engine().crash(|_| 0)).unwrap();
+    let one_key = |key: &'static str| RangeRequest { key: key.into(), ..RangeRequest::default() };
+    for keys in [one_key("a"), one_key("b"), one_key("c"), all_keys(0)] {
+        for target in [SortTarget::Key, SortTarget::Mod, SortTarget::Value] {
+            for (keys_only, max_bytes) in [(true, 1000), (false, 1000), (true, 3000), (false, 3000)]
+            {
+                let request = RangeRequest {
+                    keys_only,
+                    limit: 1,
+                    sort_target: target.into(),
+                    sort_order: SortOrder::Descend.into(),
+                    ..keys.clone()
+                };
+                let read = |machine: &Machine| machine.view().range(&request, max_bytes).unwrap();
+                let expected = read(&cached);
+                assert_eq!(read(&restarted()), expected, "{request:?}");
+                assert_eq!(read(&unconverted), expected, "{request:?}");
+            }
         }
     }
 }
