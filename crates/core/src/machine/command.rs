@@ -15,6 +15,8 @@ use bytes::Buf;
 use prost::Message;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2};
 
+pub use compression::payload_bytes;
+
 use super::txn;
 use crate::{
     error::Fatal,

@@ -106,10 +106,16 @@ impl<E: Engine> Replica<E> {
             return Ok(());
         }
         let max_bytes = self.options.max_reread_bytes;
+        let mut decoded_bytes = 0;
         for entry in self.node.store().read(renewals.searched + 1, last + 1, max_bytes)? {
             let leases = lease::granted_or_ended(&entry)?;
             renewals.unsettled.extend(leases.into_iter().map(|id| (entry.index, id)));
             renewals.searched = entry.index;
+            // Compressed entries take longer than their size in the log suggests.
+            decoded_bytes += command::payload_bytes(&entry.data) as u64;
+            if decoded_bytes >= max_bytes {
+                break;
+            }
         }
         Ok(())
     }

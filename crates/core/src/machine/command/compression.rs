@@ -35,10 +35,7 @@ pub(super) fn compress(payload: Vec<u8>, version: u32, commands: usize) -> Vec<u
 /// # Errors
 /// When the compressed data are damaged, or would be larger than [`MAX_PAYLOAD_BYTES`].
 pub(super) fn decompress(data: Bytes) -> Result<Bytes, Fatal> {
-    let compressed = match CompressedPayload::decode(data.clone()) {
-        Ok(it) if !it.lz4.is_empty() && it.encoded_len() == data.len() => it,
-        _ => return Ok(data),
-    };
+    let Some(compressed) = as_compressed(&data) else { return Ok(data) };
     let length = compressed.length as usize;
     if length > MAX_PAYLOAD_BYTES {
         return Err(Fatal::corrupt(format!("a payload of {length} bytes is too large")));
@@ -50,6 +47,16 @@ pub(super) fn decompress(data: Bytes) -> Result<Bytes, Fatal> {
         Err(cause) => cause.to_string(),
     };
     Err(Fatal::corrupt(format!("a payload cannot be decompressed: {cause}")))
+}
+
+/// Returns the size of the payload in the data of an entry, without decompressing it.
+pub fn payload_bytes(data: &Bytes) -> usize {
+    as_compressed(data).map_or(data.len(), |compressed| compressed.length as usize)
+}
+
+fn as_compressed(data: &Bytes) -> Option<CompressedPayload> {
+    let compressed = CompressedPayload::decode(data.clone()).ok()?;
+    (!compressed.lz4.is_empty() && compressed.encoded_len() == data.len()).then_some(compressed)
 }
 
 #[cfg(test)]
@@ -72,6 +79,7 @@ mod tests {
         let data = encode_payload_from(version, commands.clone());
         let payload = Payload { version, commands };
         assert_eq!(decode_payload(&data[..]).unwrap(), payload);
+        assert_eq!(payload_bytes(&data.clone().into()), payload.encoded_len());
         data != payload.encode_to_vec()
     }
 

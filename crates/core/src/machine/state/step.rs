@@ -43,7 +43,7 @@ impl<'a> Decoded<'a> {
             true => command::decode_payload(entry.data.clone()),
             false => Ok(Payload::default()),
         };
-        let bytes = payload.as_ref().map_or(0, prost::Message::encoded_len) + entry.context.len();
+        let bytes = command::payload_bytes(&entry.data) + entry.context.len();
         Self { entry, payload, bytes }
     }
 
