@@ -90,7 +90,7 @@ impl Store {
 
     fn entries(&self, low: u64, high: u64) -> Result<Vec<Entry>, StorageError> {
         let context = GetEntriesContext::empty(false);
-        self.log.entries(low, high, None, context).map_err(of_storage)
+        self.log.entries(low, high, u64::MAX, context).map_err(of_storage)
     }
 
     fn hard_state(&self) -> HardState {

@@ -67,6 +67,7 @@ scripts! {
     batching
     came_back
     cancel
+    catching_up
     disk_stall
     election
     failover
@@ -108,6 +109,8 @@ enum Step {
         snapshot_count: Option<u64>,
         #[arg(key)]
         catchup_entries: Option<u64>,
+        #[arg(key)]
+        backlog_mib: Option<u64>,
     },
     /// Starts a node that has no data yet. Adding it to the cluster is a separate step.
     Join(u64),
@@ -255,8 +258,9 @@ impl Runner {
     fn run_step(&mut self, step: &Step) -> Answer {
         let cluster = &mut self.cluster;
         match step {
-            Step::Cluster { nodes, snapshot_count, catchup_entries } => {
-                cluster.found(*nodes, *snapshot_count, *catchup_entries)
+            Step::Cluster { nodes, snapshot_count, catchup_entries, backlog_mib } => {
+                let max_backlog_bytes = backlog_mib.map(|mib| mib << 20);
+                cluster.found(*nodes, *snapshot_count, *catchup_entries, max_backlog_bytes)
             }
             Step::Join(node) => cluster.join(*node),
             Step::Tick(node, times) => {

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use protobuf::Message as _;
 use raft::{
     Error, GetEntriesContext, RaftState, Storage, StorageError,
-    eraftpb::{ConfState, Entry, HardState, Snapshot},
+    eraftpb::{ConfState, Entry, EntryType, HardState, Snapshot},
     util::limit_size,
 };
 
@@ -20,6 +20,9 @@ use crate::{
     proto::LogPosition,
     storage::{Engine, Family, keys},
 };
+
+/// Bytes that are read at once when only the types of entries are needed.
+const SKIM_BYTES: u64 = 4 << 20;
 
 /// Snapshot of the state machine that can be sent.
 #[derive(Debug, Clone)]
@@ -78,14 +81,14 @@ impl<E: Engine> RaftLog<E> {
         if !mutant!(ForgetAppliedCommit) {
             hard_state.commit = hard_state.commit.max(applied.index);
         }
+        let mut retention = Retention::new(recovered.truncated.index, recovered.truncated.index, 0);
+        for stretch in &recovered.stretches {
+            retention.append(stretch.last, stretch.bytes);
+        }
         Ok(Self {
             engine,
             tail: Tail::new(recovered.last.index),
-            retention: Retention::new(
-                recovered.truncated.index,
-                recovered.last.index,
-                recovered.log_bytes,
-            ),
+            retention,
             reread_allowance: Cell::new(u64::MAX),
             hard_state,
             conf_state: mutant!(
@@ -246,6 +249,20 @@ impl<E: Engine> RaftLog<E> {
         Ok(entries)
     }
 
+    /// Returns the entries of `[low, high)`, the normal ones without their data.
+    fn skim(&self, low: u64, high: u64) -> Result<Vec<Entry>, Fatal> {
+        let mut entries = Vec::new();
+        while low + (entries.len() as u64) < high {
+            for mut entry in self.read(low + entries.len() as u64, high, SKIM_BYTES)? {
+                if entry.get_entry_type() == EntryType::EntryNormal {
+                    entry.data = Bytes::new();
+                }
+                entries.push(entry);
+            }
+        }
+        Ok(entries)
+    }
+
     fn read_engine(
         &self,
         low: u64,
@@ -307,14 +324,18 @@ impl<E: Engine> Storage for RaftLog<E> {
         if high > self.last_index + 1 {
             return Err(Error::Store(StorageError::Unavailable));
         }
+        // Raft reads without a limit only to count the changes of members among all entries that are
+        // not applied (`hup` and `maybe_commit_by_vote` in raft.rs). Those may be gigabytes.
+        let Some(max_bytes) = max_size.into() else {
+            return self.skim(low, high).map_err(store_error);
+        };
         // Only reads for appends may be put off (`maybe_send_append` in raft.rs).
         let is_limited = context.can_async() && self.tail.get(low).is_none();
         let allowance = self.reread_allowance.get();
         if is_limited && allowance == 0 {
             return Err(Error::Store(StorageError::LogTemporarilyUnavailable));
         }
-        let entries =
-            self.read(low, high, max_size.into().unwrap_or(u64::MAX)).map_err(store_error)?;
+        let entries = self.read(low, high, max_bytes).map_err(store_error)?;
         if is_limited {
             self.reread_allowance.set(allowance.saturating_sub(encoded_bytes(&entries)));
         }

@@ -29,7 +29,7 @@ pub use log::RaftLog;
 pub use retention::{Retention, Space};
 pub use watermark::Watermark;
 pub use writer::{
-    FOUNDING_POSITION, LogWriter, Recovered, found, join, state_dir, store_incarnation,
+    FOUNDING_POSITION, LogWriter, Recovered, Stretch, found, join, state_dir, store_incarnation,
     store_prepared,
 };
 

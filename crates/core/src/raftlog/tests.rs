@@ -5,7 +5,7 @@ use prost::Message as _;
 use protobuf::Message as _;
 use raft::{
     Error, GetEntriesContext, Storage as _, StorageError,
-    eraftpb::{ConfState, Entry, HardState},
+    eraftpb::{ConfState, Entry, EntryType, HardState},
 };
 
 use super::{LogWriter, Persist, RaftLog, Recovered};
@@ -68,7 +68,7 @@ fn read(
     max_size: impl Into<Option<u64>>,
 ) -> Result<Vec<Entry>, StorageError> {
     let context = GetEntriesContext::empty(false);
-    log.entries(low, high, max_size, context).map_err(|error| match error {
+    log.entries(low, high, max_size.into().unwrap_or(u64::MAX), context).map_err(|error| match error {
         Error::Store(error) => error,
         error => panic!("not an error of the storage: {error}"),
     })
@@ -344,5 +344,32 @@ fn damage_is_found_at_start_and_never_read_over() {
     for key in [keys::HARD_STATE, keys::TRUNCATED, keys::SNAPSHOT, keys::IDENTITY] {
         let fatal = refusal(|batch| batch.put(Family::State, key, &b"\xff\xff"[..]));
         assert!(fatal.what.contains("cannot be decoded"), "{fatal}");
+    }
+}
+
+/// Creates an engine with entries 1 to 10 of a MiB each, of which the seventh changes the members.
+fn stored_large() -> MemoryEngine {
+    let engine = MemoryEngine::new();
+    let large = |index| Entry { data: vec![0; 1 << 20].into(), ..entry(index, 1) };
+    let mut entries: Vec<Entry> = (1..=10).map(large).collect();
+    entries[6].entry_type = EntryType::EntryConfChangeV2;
+    write(&engine, Persist { entries, ..Persist::default() });
+    engine
+}
+
+#[test]
+fn a_campaign_loads_no_data_but_that_of_membership_changes() {
+    let log = open(&stored_large());
+    let read = log.entries(2, 11, None, GetEntriesContext::empty(false)).unwrap();
+    assert!(read.iter().map(|entry| entry.index).eq(2..=10));
+    let with_data = read.iter().filter(|entry| !entry.data.is_empty());
+    assert!(with_data.map(|entry| entry.index).eq([7]));
+}
+
+#[test]
+fn a_start_measures_the_log_from_each_index_on() {
+    let log = open(&stored_large());
+    for index in 0..=10 {
+        assert_eq!(log.retention().bytes_after(index) >> 20, 10 - index);
     }
 }

@@ -114,6 +114,20 @@ impl<E: Engine> LogWriter<E> {
     }
 }
 
+/// Consecutive entries of about [`Stretch::BYTES`], or of less at the end of the log.
+#[derive(Debug, Clone, Copy)]
+pub struct Stretch {
+    /// Index of the last of them.
+    pub last: u64,
+    /// Their size.
+    pub bytes: u64,
+}
+
+impl Stretch {
+    /// Size from which on the next entry begins a new stretch.
+    pub const BYTES: u64 = 1 << 20;
+}
+
 /// Content of the raft database at start.
 #[derive(Debug, Clone, Default)]
 pub struct Recovered {
@@ -131,8 +145,8 @@ pub struct Recovered {
     pub snapshot: LogPosition,
     /// Position of the last entry, or `truncated` if there is none.
     pub last: LogPosition,
-    /// Bytes of all entries.
-    pub log_bytes: u64,
+    /// Sizes of the entries, in their order.
+    pub stretches: Vec<Stretch>,
     /// Name of the live state directory.
     pub live_state: Option<String>,
     /// The durable raft state that the other members are known to have.
@@ -178,7 +192,7 @@ impl Recovered {
         check_position("hard state", LogPosition { index: commit, term })?;
         check_position("snapshot position", self.snapshot)?;
         check_position("truncation point", self.truncated)?;
-        (self.last, self.log_bytes) = verify_entries(engine, self.truncated)?;
+        (self.last, self.stretches) = verify_entries(engine, self.truncated)?;
         let LogPosition { index, term: last_term } = self.last;
         if commit > index {
             return Err(Fatal::corrupt(format!(
@@ -211,14 +225,14 @@ fn check_position(name: &str, position: LogPosition) -> Result<(), Fatal> {
     )))
 }
 
-/// Checks that the entries are contiguous. Returns the last position and the bytes of all entries.
+/// Checks that the entries are contiguous. Returns the last position and the sizes of the entries.
 fn verify_entries<E: Engine>(
     engine: &E,
     truncated: LogPosition,
-) -> Result<(LogPosition, u64), Fatal> {
+) -> Result<(LogPosition, Vec<Stretch>), Fatal> {
     let from = Bytes::copy_from_slice(&keys::entry(truncated.index + 1));
     let mut last = truncated;
-    let mut bytes = 0;
+    let mut stretches: Vec<Stretch> = Vec::new();
     for pair in engine.scan(Family::Entries, (Bound::Included(from), Bound::Unbounded)) {
         let (key, value) = pair?;
         let index = keys::entry_index(&key)?;
@@ -231,9 +245,11 @@ fn verify_entries<E: Engine>(
             )));
         }
         last = LogPosition { index, term: entry.term };
-        bytes += value.len() as u64;
+        let open = stretches.pop_if(|stretch| stretch.bytes < Stretch::BYTES);
+        let bytes = open.map_or(0, |stretch| stretch.bytes) + value.len() as u64;
+        stretches.push(Stretch { last: index, bytes });
     }
-    Ok((last, bytes))
+    Ok((last, stretches))
 }
 
 /// Makes this member a founder of the recorded cluster. From then on it votes. The state

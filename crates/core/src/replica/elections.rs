@@ -12,10 +12,10 @@ use super::{
 };
 use crate::{machine, proto::LogPosition, storage::Engine};
 
-/// Number of election timeouts for which a member that is marked corrupt leaves elections to the
-/// others. After that it campaigns itself, because it may be the only member with every committed
-/// entry: its state is wrong, not its log. It hands leadership over as soon as another member has
-/// those entries.
+/// Number of election timeouts for which a member that is marked corrupt or is catching up leaves
+/// elections to the others. After that it campaigns itself, because it may be the only member with
+/// every committed entry. Then no other member could win. It leads until a successor has those
+/// entries.
 const DEFERENCE: usize = 3;
 
 /// Timers that start an election.
@@ -261,8 +261,8 @@ impl<E: Engine> Replica<E> {
 
     fn leaves_election_to_others(&self) -> bool {
         let elapsed = self.node.raft.election_elapsed + 1;
-        let defers = self.defers_to_others() && elapsed < DEFERENCE * self.elections.timeout;
-        !self.leads() && (defers || self.is_catching_up())
+        let defers = self.defers_to_others() || self.is_catching_up();
+        defers && !self.leads() && elapsed < DEFERENCE * self.elections.timeout
     }
 
     /// Returns whether the CORRUPT alarm names `member`.

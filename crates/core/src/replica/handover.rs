@@ -61,8 +61,8 @@ impl Handover {
 
 impl<E: Engine> Replica<E> {
     /// Hands leadership over if this member should not lead: it is stopping or marked corrupt, or
-    /// its disk is slow, or its disk or its state machine has stalled. Such a leader still sends
-    /// heartbeats, so no other member would replace it.
+    /// it is catching up, or its disk is slow, or its disk or its state machine has stalled. Such a
+    /// leader still sends heartbeats, so no other member would replace it.
     pub(super) fn leave_lead_to_the_able(&mut self) {
         let election = self.options.election_ticks as u64;
         if self.persisting.oldest_age(self.now) > election {
@@ -71,6 +71,9 @@ impl<E: Engine> Replica<E> {
         let lead_since = self.handover.lead_since;
         if self.applying.oldest_age(self.now, lead_since) > APPLY_TIMEOUT * election {
             self.leave_lead_to_the_advanced();
+        }
+        if self.is_catching_up() && self.best_successor(0).is_some_and(|id| !self.lags(id)) {
+            self.hand_over("it has much left to apply");
         }
         if self.stopping {
             self.hand_over("this member is stopping");
@@ -88,7 +91,8 @@ impl<E: Engine> Replica<E> {
         let voters = machine::conf_state(&self.members).voters;
         let may_hand_over = self.leads() && raft.lead_transferee.is_none();
         // A member whose disk has stalled still reports the pace of its last syncs, but falls behind.
-        let keeps_up = |id: u64| raft.prs().get(id).is_some_and(|it| it.matched >= begun);
+        let keeps_up =
+            |id: u64| raft.prs().get(id).is_some_and(|it| it.matched >= begun) && !self.lags(id);
         let mut able = voters.clone();
         able.retain(|id| {
             may_hand_over && *id != raft.id && keeps_up(*id) && !self.is_marked_corrupt(*id)
@@ -164,8 +168,9 @@ impl<E: Engine> Replica<E> {
         next
     }
 
-    /// Returns the voter that can take over fastest: recently active, and with the longest log.
-    /// Considers only voters that were not asked yet and have applied everything up to `applied`.
+    /// Returns the voter that can take over fastest: recently active, not catching up if possible,
+    /// and with the longest log. Considers only voters that were not asked yet and have applied
+    /// everything up to `applied`.
     fn best_successor(&self, applied: u64) -> Option<u64> {
         let progress = self.node.raft.prs();
         let voters = machine::conf_state(&self.members).voters;
@@ -174,10 +179,13 @@ impl<E: Engine> Replica<E> {
             .filter(|id| *id != self.options.id && !self.is_marked_corrupt(*id))
             .filter(|id| !self.handover.asked.1.contains(id))
             .filter(|id| self.membership.answers.applied_index(*id) >= applied)
-            .filter_map(|id| progress.get(id).map(|p| (p.recent_active, p.matched, id)))
-            .filter(|(active, ..)| *active)
-            .max()
-            .map(|(_, _, id)| id)
+            .filter(|id| self.recently_active(*id))
+            .max_by_key(|id| (!self.lags(*id), progress.get(*id).map(|it| it.matched), *id))
+    }
+
+    /// Returns whether another member is catching up, by its last answer to this leader.
+    fn lags(&self, member: u64) -> bool {
+        self.is_far_behind(self.membership.answers.applied_index(member))
     }
 
     /// Handles a client's request to make `target` the leader.

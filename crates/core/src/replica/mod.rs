@@ -99,6 +99,8 @@ pub struct Options {
     pub max_replication_bytes: usize,
     /// Bytes of old entries that are read for one purpose between two calls of `flush`.
     pub max_reread_bytes: u64,
+    /// Bytes of committed entries left to apply beyond which a member lets others lead if they can.
+    pub max_backlog_bytes: u64,
     /// Newest protocol version that every member is known to support, because the applied entries
     /// need it.
     pub protocol: u32,
@@ -122,6 +124,7 @@ impl Options {
             max_persist_bytes: 128 << 20,
             max_apply_bytes: 64 << 20,
             max_replication_bytes: 64 << 20,
+            max_backlog_bytes: 256 << 20,
             max_reread_bytes: 4 << 20,
             protocol: PROTOCOL.oldest(),
             guards_removals: true,

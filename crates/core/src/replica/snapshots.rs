@@ -31,10 +31,6 @@ const MAX_GAP_BYTES: u64 = 32 << 20;
 /// failed, so that no follower is stuck for ever. A transfer gets as much again for each GiB.
 const TRANSFER_TIMEOUT: u64 = 3_600;
 
-/// Bytes of committed entries that a member may have left to apply when it campaigns. Raft then
-/// loads all of them at once (`hup` in raft.rs). Only a member that catches up has more.
-const MAX_CANDIDATE_BACKLOG_BYTES: u64 = 256 << 20;
-
 #[derive(Debug)]
 struct SnapshotTransfer {
     position: LogPosition,
@@ -183,11 +179,16 @@ impl<E: Engine> Replica<E> {
         self.shorten(self.snapshots.durable, effects)
     }
 
-    /// Returns whether this member has too much left to apply for a campaign.
+    /// Returns whether this member has so much left to apply that another one should lead.
     pub(super) fn is_catching_up(&self) -> bool {
+        self.is_far_behind(self.applied.index)
+    }
+
+    /// Returns whether a member that has applied the log up to `applied` is catching up.
+    pub(super) fn is_far_behind(&self, applied: u64) -> bool {
         let retention = self.node.store().retention();
         let uncommitted = retention.bytes_after(self.node.raft.raft_log.committed);
-        retention.bytes_after(self.applied.index) > uncommitted + MAX_CANDIDATE_BACKLOG_BYTES
+        retention.bytes_after(applied) > uncommitted + self.options.max_backlog_bytes
     }
 
     /// Compacts the log now that the state machine is durable up to `index`. Entries that every

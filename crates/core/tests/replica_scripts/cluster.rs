@@ -93,6 +93,7 @@ pub struct Cluster {
     cluster_id: u64,
     snapshot_count: Option<u64>,
     catchup_entries: Option<u64>,
+    max_backlog_bytes: Option<u64>,
     log: Arc<Mutex<String>>,
 }
 
@@ -102,6 +103,7 @@ impl Cluster {
         nodes: u64,
         snapshot_count: Option<u64>,
         catchup_entries: Option<u64>,
+        max_backlog_bytes: Option<u64>,
     ) -> Answer {
         let founder = |id| Founder { id, peer_url: format!("n{id}"), incarnation: incarnation(id) };
         let record = FoundingRecord { founders: (1..=nodes).map(founder).collect() };
@@ -109,6 +111,7 @@ impl Cluster {
         self.cluster_id = machine::cluster_id(&record);
         self.snapshot_count = snapshot_count;
         self.catchup_entries = catchup_entries;
+        self.max_backlog_bytes = max_backlog_bytes;
         for id in 1..=nodes {
             let (raft, state) = (MemoryEngine::new(), MemoryEngine::new());
             StateMachine::bootstrap(&state, &record)?;
@@ -138,6 +141,7 @@ impl Cluster {
         let logger = Logger::root(show::Lines(Arc::clone(&self.log)), slog::o!());
         let snapshot_count = self.snapshot_count;
         let catchup_entries = self.catchup_entries;
+        let max_backlog_bytes = self.max_backlog_bytes;
         let node = self.node(id)?;
         if node.process.is_some() {
             return Err("it runs already".into());
@@ -154,6 +158,7 @@ impl Cluster {
         let mut options = Options::new(id, node.starts, id);
         options.snapshot_count = snapshot_count.unwrap_or(options.snapshot_count);
         options.catchup_entries = catchup_entries;
+        options.max_backlog_bytes = max_backlog_bytes.unwrap_or(options.max_backlog_bytes);
         node.process = Some(Process {
             replica: Replica::new(options, log, applied, members, machine.alarms(), logger)?,
             machine,
