@@ -5,7 +5,7 @@
 //! therefore estimates the garbage, and rewrites files if it is a sixth of the database. The cost
 //! of the rewrites so stays in proportion to what was written.
 
-use rocksdb::{BottommostLevelCompaction, CompactOptions, LiveFile};
+use rocksdb::{BottommostLevelCompaction, CompactOptions, LiveFile, properties};
 use rustix::fs::statvfs;
 
 use super::{RocksEngine, merging::OUTDATED_APART, rows};
@@ -31,25 +31,35 @@ impl RocksEngine {
     /// # Errors
     /// When the files cannot be listed.
     pub fn trim(&self, min_bytes: u64) -> Result<bool, Fatal> {
+        let free_bytes = || statvfs(&self.0.dir).map_or(0, |disk| disk.f_bavail * disk.f_frsize);
+        self.trim_within(min_bytes, free_bytes)
+    }
+
+    /// Like [`trim`](Self::trim). Skips each rewrite whose files take more than half of the free
+    /// disk: a snapshot's hard links may keep all old files, and a full disk ends the member.
+    pub(super) fn trim_within(
+        &self,
+        min_bytes: u64,
+        free_bytes: impl Fn() -> u64,
+    ) -> Result<bool, Fatal> {
         if self.garbage_bytes()? < min_bytes.max(self.size_bytes() / TRIM_FROM_ONE_IN) {
             return Ok(false);
         }
-        // These files could not be unlinked: they are in level 0, or have later changes too.
+        let table_bytes = |family| self.property(family, properties::LIVE_SST_FILES_SIZE);
+        // Files of old changes could not be unlinked if they are in level 0, or have later ones too.
         let floor = keys::change(self.0.floor.of(Family::Changes), 0);
-        self.merge(
-            Family::Changes,
-            Some(&floor),
-            BottommostLevelCompaction::IfHaveCompactionFilter,
-        );
-        for family in [Family::Current, Family::Deleted, Family::History] {
-            self.merge(family, None, BottommostLevelCompaction::IfHaveCompactionFilter);
+        for family in [Family::Changes, Family::Current, Family::Deleted, Family::History] {
+            let end = (family == Family::Changes).then_some(&floor[..]);
+            if table_bytes(family) <= free_bytes() / 2 {
+                self.merge(family, end, BottommostLevelCompaction::IfHaveCompactionFilter);
+            }
         }
         // RocksDB knows the garbage in blob files only now that the outdated rows are dropped.
         for thousandths in BLOB_PASSES {
             let garbage = self.property(Family::Current, OUTDATED_APART);
-            let copied = self.apart_bytes() / 1000 * u64::from(thousandths);
-            let room = statvfs(&self.0.dir).map_or(0, |disk| disk.f_bavail * disk.f_frsize);
-            if garbage <= self.size_bytes() / LEAVE_ONE_IN || copied > room / 2 {
+            let copied =
+                self.apart_bytes() / 1000 * u64::from(thousandths) + table_bytes(Family::Current);
+            if garbage <= self.size_bytes() / LEAVE_ONE_IN || copied > free_bytes() / 2 {
                 break;
             }
             self.clear_values(thousandths);

@@ -74,3 +74,20 @@ fn overwritten_and_deleted_values_leave_the_disk_after_a_compaction() {
         assert_eq!(engine.metrics().background_errors, 0);
     }
 }
+
+#[test]
+fn a_trim_rewrites_nothing_that_the_disk_has_no_room_for() {
+    let dir = TempDir::new().unwrap();
+    let engine = RocksEngine::open(dir.path(), Kind::State, &Budget::default()).unwrap();
+    StateMachine::bootstrap(&engine, &founding()).unwrap();
+    let mut machine = StateMachine::open(engine.clone()).unwrap();
+    for _ in 0..3 {
+        apply(&mut machine, (0..100_u8).map(|key| put(&[key], &[key; 2048])).collect());
+        machine.flush().unwrap();
+    }
+    let before = engine.metrics().sst_bytes;
+    engine.trim_within(0, || 0).unwrap();
+    assert_eq!(engine.metrics().sst_bytes, before);
+    engine.trim_within(0, || 2 * before).unwrap();
+    assert!(engine.metrics().sst_bytes < before / 2);
+}
