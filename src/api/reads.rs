@@ -53,6 +53,10 @@ pub(super) const MAX_ANSWER_BYTES: usize = 1 << 30;
 /// ample. A larger one has to be read twice.
 const MAX_BUFFERED_BYTES: usize = 32 << 20;
 
+/// Size of a response that each scan should be able to build in memory. A small budget on a large
+/// machine therefore has fewer scans than processors.
+const MIN_BUFFERED_BYTES: usize = 2 << 20;
+
 /// Maximum size in bytes of a response that is not counted against the memory for responses. The
 /// memory for small responses is bounded by the number of requests in flight.
 const SMALL_ANSWER_BYTES: usize = 64 << 10;
@@ -185,8 +189,10 @@ impl Reads {
     /// Returns new limits, with the share of a first client.
     pub(super) fn new(limits: &Limits) -> Self {
         let answers_kib = limits.answer_memory_bytes >> 10;
+        let affordable_scans = limits.answer_memory_bytes / 2 / MIN_BUFFERED_BYTES;
+        let scans = max_scans().min(affordable_scans).max(MIN_SCANS);
         Self {
-            scans: Limit::new(max_scans(), max_scans()),
+            scans: Limit::new(scans, scans),
             lines: Limit::new(MAX_LINE_SCANS, MAX_LINE_SCANS),
             disk: Limit::new(MAX_DISK_READS, MAX_DISK_READS),
             streams: Limit::new(limits.max_streams, limits.max_streams * 7 / 8),

@@ -308,6 +308,9 @@ impl ApplyThread {
         self.watch_feed.jumped(machine.revision(), machine.view().compacted()?);
         // Requests may still be reading from the old database.
         self.machine.engine().delete_when_closed();
+        // Until they end, its write buffers would count against those of the new one.
+        self.machine.engine().stop_rewrites();
+        self.machine.flush()?;
         self.machine = machine;
         *self.newest.lock() = Offer { index: position.index, snapshot: None };
         self.directory.set(Arc::clone(&members));

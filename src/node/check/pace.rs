@@ -44,8 +44,9 @@ impl Pace {
         if room < self.room_at_start / 4 {
             return None;
         }
-        let may_pause =
-            room >= self.room_at_start / 2 && (PAUSES_FROM..PAUSES_UNTIL).contains(&elapsed);
+        // A full store waits for the space that the frozen state holds.
+        let has_room = room > 0 && room >= self.room_at_start / 2;
+        let may_pause = has_room && (PAUSES_FROM..PAUSES_UNTIL).contains(&elapsed);
         let factor = if may_pause { PAUSE_PER_TURN * (0.5 + chance) } else { 0.0 };
         Some(turn.min(MAX_TURN).mul_f64(factor))
     }
@@ -69,7 +70,7 @@ mod tests {
     #[test]
     fn a_hash_works_for_a_quarter_of_its_first_hour() {
         assert_eq!(duration(100, |_| 1000), Some(399));
-        assert_eq!(duration(100, |_| 0), Some(399), "a full store is checked, too");
+        assert_eq!(duration(100, |_| 0), Some(100), "a full store is checked without pauses");
         assert_eq!(duration(1000, |_| 1000), Some(3699));
     }
 
