@@ -116,7 +116,9 @@ async fn metrics_show_the_peers_and_the_loss_of_the_leader() {
     })
     .await;
     let (leader, follower) = (members.remove(place), &members[0]);
-    leader.http.put("k", &"v".repeat(500_000)).await;
+    // Random letters, because the leader would compress a repeated one.
+    let letters: String = (0..500_000).map(|_| rand::random_range('a'..='z')).collect();
+    leader.http.put("k", &letters).await;
     exceeds(&leader, "etcd_network_peer_sent_bytes_total{To=", 1e6).await;
     let received = format!("etcd_network_peer_received_bytes_total{{From=\"{id:x}\"}}");
     exceeds(follower, &received, 5e5).await;

@@ -25,7 +25,10 @@ const LOOK_INTERVAL: Duration = Duration::from_millis(1);
 pub(super) async fn provoke(member: &Member) -> Result<()> {
     let dir = member.data().join("raft");
     let before = newest_wal(&dir)?;
-    let ballast = Bytes::from(vec![b'x'; BALLAST_BYTES]);
+    // Random bytes, because the leader would compress others before they reach the log.
+    let mut ballast = vec![0; BALLAST_BYTES];
+    rand::fill(&mut ballast[..]);
+    let ballast = Bytes::from(ballast);
     let fill = async {
         loop {
             let reply = member.endpoint().request(Method::PUT, "/ballast", ballast.clone()).await;
