@@ -68,10 +68,12 @@ fn read(
     max_size: impl Into<Option<u64>>,
 ) -> Result<Vec<Entry>, StorageError> {
     let context = GetEntriesContext::empty(false);
-    log.entries(low, high, max_size.into().unwrap_or(u64::MAX), context).map_err(|error| match error {
-        Error::Store(error) => error,
-        error => panic!("not an error of the storage: {error}"),
-    })
+    log.entries(low, high, max_size.into().unwrap_or(u64::MAX), context).map_err(
+        |error| match error {
+            Error::Store(error) => error,
+            error => panic!("not an error of the storage: {error}"),
+        },
+    )
 }
 
 fn term(log: &RaftLog<MemoryEngine>, index: u64) -> Result<u64, StorageError> {

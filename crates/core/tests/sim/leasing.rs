@@ -171,11 +171,12 @@ impl Leasing {
         self.events.push(Event::Ask { ticket: self.last_ticket, id, question });
     }
 
-    /// Queues the result of a request to the replica.
-    pub fn report(&mut self, sim: &mut Sim, mut event: Event) {
+    /// Queues the result of a request to the replica, which has committed up to `commit`.
+    pub fn report(&mut self, sim: &mut Sim, commit: u64, mut event: Event) {
         if let Event::Renewed(_, leases) = &mut event {
             sim.tally.add("shortcuts of keep-alives", 1);
             for (id, record) in leases {
+                sim.oracle.lives.renewal_committed(*id, commit);
                 *record = self.mirror.get(id).copied();
             }
         }

@@ -21,6 +21,8 @@ struct Life {
     promised: Time,
     /// In this term, the lease must not expire before this time.
     durable_state_of: (u64, Time),
+    /// A renewal is committed at or before this index, and may not be applied yet.
+    renewed_by: u64,
     /// When the lease ended, and whether it expired.
     died: Option<(Time, bool)>,
 }
@@ -38,7 +40,14 @@ pub struct Lives(BTreeMap<i64, Vec<Life>>);
 impl Lives {
     pub fn begin(&mut self, now: Time, id: i64, ttl_s: i64) {
         let promised = now + shortest(ttl_s);
-        let life = Life { born: now, ttl_s, promised, durable_state_of: (0, 0), died: None };
+        let life = Life {
+            born: now,
+            ttl_s,
+            promised,
+            durable_state_of: (0, 0),
+            renewed_by: 0,
+            died: None,
+        };
         self.0.entry(id).or_default().push(life);
     }
 
@@ -57,14 +66,23 @@ impl Lives {
         life.died = Some((now, expired.is_some()));
     }
 
+    /// Records that a renewal of the lease is committed at or before the index `commit`.
+    pub fn renewal_committed(&mut self, id: i64, commit: u64) {
+        if let Some(life) = self.0.get_mut(&id).and_then(|lives| lives.last_mut()) {
+            life.renewed_by = life.renewed_by.max(commit);
+        }
+    }
+
     /// Checks a checkpoint of a lease's remaining TTL, from which the next leader counts. The
     /// remaining TTL must cover what was promised, except for the extra ticks that every expiry
-    /// waits.
-    pub fn written_down(&self, now: Time, id: i64, remaining_s: i64) {
+    /// waits. A checkpoint before a committed renewal need not: every later leader applies both
+    /// before it counts.
+    pub fn written_down(&self, now: Time, index: u64, id: i64, remaining_s: i64) {
         let life = self.0.get(&id).and_then(|lives| lives.last());
         let life = life.expect("what is written down has begun");
         let until = now + shortest(remaining_s) + SLACK_TICKS * TICK;
-        assert!(until >= life.promised, "lease {id} is to end at {until}: {life:?}");
+        let is_replaced = index < life.renewed_by;
+        assert!(until >= life.promised || is_replaced, "lease {id} is to end at {until}: {life:?}");
     }
 
     /// Records that the leader of `term` answered a keep-alive now that had arrived at `arrived`.

@@ -374,7 +374,8 @@ impl Node {
         let Some(process) = &mut self.process else { return };
         let ended = std::mem::take(&mut process.requests.errands_ended);
         if !ended.is_empty() {
-            ended.into_iter().for_each(|event| process.leasing.report(sim, event));
+            let commit = process.replica.status().commit_index;
+            ended.into_iter().for_each(|event| process.leasing.report(sim, commit, event));
             self.schedule_lease_pump(sim);
         }
     }

@@ -36,7 +36,7 @@ pub struct Oracle {
     /// Users and permissions, and those after each change of them by its log index.
     permissions: Permissions,
     past_permissions: BTreeMap<u64, Permissions>,
-    lives: Lives,
+    pub lives: Lives,
     /// For each term, the time at which its lease keeper first had its leadership confirmed by a
     /// quorum.
     reigns: BTreeMap<u64, Time>,
@@ -196,7 +196,7 @@ impl Oracle {
                 for seen in &checkpoint.leases {
                     if let Some(lease) = self.unrenewed(seen) {
                         lease.remaining_s = seen.remaining_s;
-                        self.lives.written_down(now, seen.id, seen.remaining_s);
+                        self.lives.written_down(now, entry.index, seen.id, seen.remaining_s);
                         self.tally.add("leases checkpointed", 1);
                     }
                 }
