@@ -42,9 +42,16 @@ pub(super) async fn while_down(bench: &mut Bench<'_>, kind: Victim, size: u64) -
     let dir = group.member(victim)?.data();
     let floor = Floor::find(victim, &dir, &group.endpoints()).await?;
     if kind == Victim::StateBlob {
-        // Large values are copied out of their changes when these are compacted.
-        group.compact().await?;
-        endpoint(&group, victim)?.defragment().await?;
+        // Large values are copied out of their changes when these are compacted. A follower may
+        // defragment before it has applied the compaction, so one attempt is not always enough.
+        for _ in 0..10 {
+            group.compact().await?;
+            endpoint(&group, victim)?.defragment().await?;
+            if damage::exists(&dir, kind) {
+                break;
+            }
+            ledger.wait_more(20, DEADLINE).await?;
+        }
     }
     // Half of the time a graceful stop, which flushes the state. It also deletes the snapshots.
     if kind != Victim::Snapshot && bench.dice.random() {

@@ -169,6 +169,14 @@ fn turn(path: &Path, at: u64, mask: u8) -> std::io::Result<()> {
     file.write_all(&byte)
 }
 
+/// Returns whether a member's directory has a file of this kind. The member may be running.
+pub fn exists(root: &Path, victim: Victim) -> bool {
+    let mut files = Vec::new();
+    // A directory may vanish meanwhile. The files that were listed until then still count.
+    let _incomplete = list(root, &mut files);
+    files.iter().any(|file| file.strip_prefix(root).is_ok_and(|file| victim.is(file)))
+}
+
 /// Lists all files below a directory.
 fn list(dir: &Path, files: &mut Vec<PathBuf>) -> std::io::Result<()> {
     for entry in fs::read_dir(dir)? {
