@@ -11,7 +11,7 @@
 
 mod compression;
 
-use bytes::Buf;
+use bytes::{Buf, Bytes};
 use prost::Message;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2};
 
@@ -92,7 +92,12 @@ pub fn encode_payload_from(version: u32, commands: Vec<Command>) -> Vec<u8> {
 /// When the data is larger than [`MAX_PAYLOAD_BYTES`], is no payload, has a newer version, or holds
 /// an operation or a field that this program does not know.
 pub fn decode_payload(mut data: impl Buf) -> Result<Payload, Fatal> {
-    let data = compression::decompress(data.copy_to_bytes(data.remaining()))?;
+    decode_with_size(data.copy_to_bytes(data.remaining())).map(|(payload, _)| payload)
+}
+
+/// Like [`decode_payload`]. Also returns the size of the payload without compression.
+pub(super) fn decode_with_size(data: Bytes) -> Result<(Payload, usize), Fatal> {
+    let data = compression::decompress(data)?;
     let size = data.len();
     if size > MAX_PAYLOAD_BYTES {
         return Err(Fatal::corrupt(format!("a payload of {size} bytes is too large")));
@@ -112,7 +117,7 @@ pub fn decode_payload(mut data: impl Buf) -> Result<Payload, Fatal> {
     if payload.encoded_len() != size {
         return Err(too_new("a payload contains a field unknown to this program"));
     }
-    Ok(payload)
+    Ok((payload, size))
 }
 
 /// Encodes one command as the context of a configuration-change entry.

@@ -27,6 +27,26 @@ use crate::{
     storage::{Reader, Values},
 };
 
+/// Parts of a pair that count towards the size limit while a sort selects its best pairs. It decides whether a
+/// transaction is refused, so all members must use the same rule for a log entry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum SortWeight {
+    /// Keys and metadata. Values count only once their pairs are selected.
+    Metadata,
+    /// Also the values of records below [`POINTED_BYTES`](super::POINTED_BYTES), and of those that
+    /// were written after this revision, at which the log entry began. Members before
+    /// [`KEY_INDEX`](crate::version::KEY_INDEX) count every value that is not stored as a pointer,
+    /// and they all agree on these.
+    InlineValues { after: u64 },
+}
+
+impl SortWeight {
+    /// Returns whether the value of a pair counts even if it is large.
+    fn counts_large(self, pair: &PairRef<'_>) -> bool {
+        matches!(self, Self::InlineValues { after } if pair.mod_revision > after)
+    }
+}
+
 /// Executes a Range request. The pairs of the response take at most `max_bytes`, and their size is
 /// subtracted from it. During a sort, the best pairs so far must fit into `max_bytes` too.
 pub(super) fn range<R: Reader>(
@@ -34,7 +54,19 @@ pub(super) fn range<R: Reader>(
     request: &RangeRequest,
     max_bytes: &mut u64,
 ) -> Stopped<RangeResponse> {
-    let at = moment.at(request.revision)?.with_values(values_of(request));
+    range_weighing(moment, request, max_bytes, SortWeight::Metadata)
+}
+
+/// Like [`range`], with a choice of what counts during a sort.
+pub(super) fn range_weighing<R: Reader>(
+    moment: &ReadView<'_, R>,
+    request: &RangeRequest,
+    max_bytes: &mut u64,
+    weight: SortWeight,
+) -> Stopped<RangeResponse> {
+    let weight = if request.keys_only { SortWeight::Metadata } else { weight };
+    let values = if weight == SortWeight::Metadata { values_of(request) } else { Values::Read };
+    let at = moment.at(request.revision)?.with_values(values);
     let keys = Keys::new(&request.key, &request.range_end);
     let mut response = RangeResponse {
         header: Some(header(moment.revision)),
@@ -46,7 +78,7 @@ pub(super) fn range<R: Reader>(
         at.count(&keys)?
     } else {
         let mut selection = Selection::new(request, *max_bytes);
-        let count = select(&at, &keys, &mut selection)?;
+        let count = select(&at, &keys, &mut selection, weight)?;
         let selected = selection.finish();
         *max_bytes = max_bytes.saturating_sub(selected.bytes);
         (response.kvs, response.more) = (selected.pairs, selected.more);
@@ -165,6 +197,7 @@ fn select<R: Reader>(
     at: &RevisionReader<'_, R>,
     keys: &Keys,
     selection: &mut Selection<'_>,
+    weight: SortWeight,
 ) -> Stopped<u64> {
     let request = selection.request;
     if let Keys::One(key) = keys {
@@ -180,15 +213,17 @@ fn select<R: Reader>(
     }
     let mut count = 0;
     let wants_values = selection.needs_values();
-    let wants = |pair: &PairRef<'_>| wants_values && passes(request, pair);
+    let wants =
+        |pair: &PairRef<'_>| (wants_values || weight.counts_large(pair)) && passes(request, pair);
+    let keeps_values = wants_values || weight != SortWeight::Metadata;
     let ended = at.visit(keys, wants, |pair| {
         count += 1;
         if !passes(request, &pair) {
             return ControlFlow::Continue(());
         }
-        // Whether a value comes unasked depends on how this member stores it. If it counted towards
-        // the size, one member could refuse a transaction that another applies.
-        let pair = if wants_values { pair } else { PairRef { value: &[], ..pair } };
+        // Whether a value comes unasked depends on this member's key index, unless the visit reads
+        // values. If it counted towards the size, one member could refuse what another applies.
+        let pair = if keeps_values { pair } else { PairRef { value: &[], ..pair } };
         match selection.offer(pair.into()) {
             Ok(None) => ControlFlow::Continue(()),
             Ok(Some(last)) => ControlFlow::Break(Ok(last)),

@@ -13,7 +13,7 @@ use bytes::Bytes;
 
 use super::{
     kv::{check_put, delete_range, etcd_put},
-    range::{header, is_in_key_order, range},
+    range::{header, is_in_key_order, range_weighing},
     stop::Stopped,
     store::{
         kv_ref::PairRef,
@@ -259,16 +259,20 @@ fn carry_out<R: Reader>(
     chosen: &Chosen<'_>,
     max_bytes: &mut u64,
 ) -> Stopped<TxnResponse> {
+    let weight = writes.sort_weight;
     let mut responses = Vec::with_capacity(chosen.ops.len());
     for op in &chosen.ops {
         let response = match op {
             Op::Range(request) if request.revision > 0 => Response::ResponseRange(RangeResponse {
                 header: Some(header(writes.revision())),
-                ..range(&writes.moment_before(), request, max_bytes)?
+                ..range_weighing(&writes.moment_before(), request, max_bytes, weight)?
             }),
-            Op::Range(request) => {
-                Response::ResponseRange(range(&writes.moment(), request, max_bytes)?)
-            }
+            Op::Range(request) => Response::ResponseRange(range_weighing(
+                &writes.moment(),
+                request,
+                max_bytes,
+                weight,
+            )?),
             Op::Put(put) => Response::ResponsePut(etcd_put(writes, put, max_bytes)?),
             Op::DeleteRange(delete) => {
                 Response::ResponseDeleteRange(delete_range(writes, delete, max_bytes)?)

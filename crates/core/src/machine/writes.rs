@@ -18,6 +18,7 @@ use super::{
     LeaseChange, RevisionChanges,
     compaction::{kept_after, kept_since},
     deletions::Size,
+    range::SortWeight,
     store::{at_revision, decode, encode, key_index, read_view::ReadView},
 };
 use crate::{
@@ -52,6 +53,9 @@ pub(super) struct Writes<'a, R> {
     /// Whether a tombstone notes the create revision and version of the deleted record. Members
     /// need not agree on it.
     pub notes_creation: bool,
+    /// Rule for the size limit during a sort. All members must switch at the same log
+    /// entry.
+    pub sort_weight: SortWeight,
     /// Changes of the current command.
     open: Vec<Change>,
     revisions: Vec<RevisionChanges>,
@@ -152,6 +156,7 @@ impl<'a, R: Reader> Writes<'a, R> {
             applied,
             leave_apart: false,
             notes_creation: false,
+            sort_weight: SortWeight::Metadata,
             open: Vec::new(),
             revisions: Vec::new(),
             leases: Vec::new(),
@@ -178,6 +183,7 @@ impl<'a, R: Reader> Writes<'a, R> {
         Writes {
             leave_apart: self.leave_apart,
             notes_creation: self.notes_creation,
+            sort_weight: self.sort_weight,
             defer_from: self.defer_from,
             max_deleted_bytes: self.max_deleted_bytes,
             memory: Some(self),

@@ -11,6 +11,7 @@ use crate::{
     machine::{
         AppliedEntry, Auth, TokenChange, alarms, answer, auth, command, compaction, kv, leases,
         members::{self, Decision},
+        range::SortWeight,
         stop::{Stop, Stopped},
         store::cache::Prefetched,
         txn,
@@ -24,7 +25,7 @@ use crate::{
         outcome::Result as Is,
     },
     storage::Engine,
-    version::{APART, PROTOCOL, STEPS},
+    version::{APART, KEY_INDEX, PROTOCOL, STEPS},
 };
 
 /// A log entry with its decoded commands. Configuration changes have none here.
@@ -39,12 +40,12 @@ impl<'a> Decoded<'a> {
     pub fn new(entry: &'a Entry) -> Self {
         let has_commands =
             entry.get_entry_type() == EntryType::EntryNormal && !entry.get_data().is_empty();
-        let payload = match has_commands {
-            true => command::decode_payload(entry.data.clone()),
-            false => Ok(Payload::default()),
+        let decoded = match has_commands {
+            true => command::decode_with_size(entry.data.clone()),
+            false => Ok((Payload::default(), entry.data.len())),
         };
-        let bytes = command::payload_bytes(&entry.data) + entry.context.len();
-        Self { entry, payload, bytes }
+        let bytes = decoded.as_ref().map_or(0, |(_, bytes)| *bytes) + entry.context.len();
+        Self { entry, payload: decoded.map(|(payload, _)| payload), bytes }
     }
 
     /// Returns whether the entry ends with a command that may delete any number of keys.
@@ -115,6 +116,11 @@ impl<'a, E: Engine> Step<'a, E> {
                 let Payload { version, commands } = payload.map_err(at_entry)?;
                 self.writes.leave_apart = version >= APART;
                 self.writes.max_deleted_bytes = (version < STEPS).then_some(MAX_DELETED_BYTES);
+                self.writes.sort_weight = if version < KEY_INDEX {
+                    SortWeight::InlineValues { after: self.writes.revision() }
+                } else {
+                    SortWeight::Metadata
+                };
                 self.version = self.version.max(version);
                 let mut commands = commands.into_iter().peekable();
                 while let Some(command) = commands.next() {

@@ -12,7 +12,7 @@ use super::{
     decode,
     keys_at_revision::{self, Last, State},
     kv_ref::PairRef,
-    large_values::without_value,
+    large_values::{POINTED_BYTES, without_value},
 };
 use crate::{
     error::Fatal,
@@ -211,8 +211,8 @@ impl<'a, R: Reader> RevisionReader<'a, R> {
         Ok(None)
     }
 
-    /// Passes the pair of a stored row to `show`, with its value if the row holds it or `wants`
-    /// asks for it.
+    /// Passes the pair of a stored row to `show`, with its value if `wants` asks for it or the row
+    /// is a small record. A large record looks the same whether or not its row is a pointer.
     fn show_row<B>(
         &self,
         key: &[u8],
@@ -221,7 +221,9 @@ impl<'a, R: Reader> RevisionReader<'a, R> {
         show: &mut impl FnMut(PairRef<'_>) -> ControlFlow<B>,
     ) -> Result<ControlFlow<B>, Fatal> {
         let Some(numbers) = without_value(row) else {
-            return Ok(show(PairRef::stored(key, row)?));
+            let pair = PairRef::stored(key, row)?;
+            let has_value = row.len() < POINTED_BYTES || wants(&pair);
+            return Ok(show(if has_value { pair } else { PairRef { value: &[], ..pair } }));
         };
         let pair = PairRef::stored(key, numbers)?;
         if !wants(&pair) {

@@ -4,18 +4,22 @@ use bytes::Bytes;
 
 use super::{
     delete, founded, put,
-    support::pointers::{all_keys, apply, compact, large, upgrade},
+    support::pointers::{all_keys, apply, apply_in, compact, large, upgrade},
 };
 use crate::{
-    machine::{StateMachine, store::key_index, store_founders, stored_format},
+    machine::{MAX_RESPONSE_BYTES, StateMachine, store::key_index, store_founders, stored_format},
     proto::{
+        command::Op,
         etcdserverpb::{
-            RangeRequest,
+            RangeRequest, RequestOp, TxnRequest,
             range_request::{SortOrder, SortTarget},
+            request_op::Request,
         },
         mvccpb::KeyValue,
+        outcome::Result as Is,
     },
     storage::{Batch, Engine, Family, Reader, keys, memory::MemoryEngine},
+    version::KEY_INDEX,
 };
 
 type Machine = StateMachine<MemoryEngine>;
@@ -121,6 +125,48 @@ fn the_size_limit_refuses_the_same_reads_whatever_a_member_has_cached_or_indexed
                 assert_eq!(read(&restarted()), expected, "{request:?}");
                 assert_eq!(read(&unconverted), expected, "{request:?}");
             }
+        }
+    }
+}
+
+/// A member before protocol 8 refuses this transaction: while it sorts, `b` is the best pair so far,
+/// and its value counts. Later members must agree for as long as such a member may apply the entry.
+#[test]
+fn a_sort_at_the_size_limit_is_decided_by_the_protocol_of_its_entry() {
+    let read = |request| RequestOp { request: Some(Request::RequestRange(request)) };
+    let filler = RangeRequest { key: "a".into(), ..RangeRequest::default() };
+    let last_key = RangeRequest {
+        key: "b".into(),
+        limit: 1,
+        sort_order: SortOrder::Descend.into(),
+        ..all_keys(0)
+    };
+    // These reads leave about 3,000 bytes of the limit.
+    let filler_bytes = MAX_RESPONSE_BYTES as usize / 32 - 100;
+    let mut success = vec![read(filler); 32];
+    success.push(read(last_key));
+    let txn = Op::Txn(TxnRequest { success, ..TxnRequest::default() });
+    for (protocol, value_bytes, is_in_entry, is_refused) in [
+        (KEY_INDEX - 1, 3500, false, true),
+        (KEY_INDEX - 1, 5000, false, false),
+        (KEY_INDEX - 1, 5000, true, true),
+        (KEY_INDEX, 3500, false, false),
+        (KEY_INDEX, 5000, true, false),
+    ] {
+        for is_indexed in [false, true] {
+            let mut machine = founded();
+            let values = [(b"a", filler_bytes), (b"b", value_bytes), (b"c", 1)];
+            // The first protocol stores no pointers, so a large value lies in its row too.
+            super::apply(&mut machine, values.map(|(key, bytes)| put(key, &vec![7; bytes])).into());
+            if is_indexed {
+                upgrade(&mut machine);
+                machine.convert(usize::MAX).unwrap();
+            }
+            let rewrite = is_in_entry.then(|| put(b"b", &vec![8; value_bytes]));
+            let ops = rewrite.into_iter().chain([txn.clone()]).collect();
+            let outcome = apply_in(protocol, &mut machine, ops);
+            let case = format!("{:?}", (protocol, value_bytes, is_in_entry, is_indexed));
+            assert_eq!(matches!(outcome, Is::Refused(_)), is_refused, "{case}");
         }
     }
 }

@@ -14,8 +14,13 @@ use crate::{
 };
 
 pub fn apply<E: Engine>(machine: &mut StateMachine<E>, ops: Vec<Op>) -> Is {
+    apply_in(POINTERS, machine, ops)
+}
+
+/// Applies one entry of a protocol. Returns the outcome of its last command.
+pub fn apply_in<E: Engine>(protocol: u32, machine: &mut StateMachine<E>, ops: Vec<Op>) -> Is {
     let commands = ops.into_iter().map(super::command).collect();
-    let data = command::encode_payload_from(POINTERS, commands);
+    let data = command::encode_payload_from(protocol, commands);
     let next = machine.position().index + 1;
     let entry = super::entry(next, EntryType::EntryNormal, data, vec![]);
     let batch = machine.apply(&[entry]).unwrap();
