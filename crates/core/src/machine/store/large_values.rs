@@ -103,30 +103,42 @@ pub(in crate::machine) fn relocate<R: Reader + Sync>(
     revisions: Range<u64>,
     max_bytes: usize,
 ) -> Result<(Batch, u64), Fatal> {
-    let (mut batch, mut bytes) = (Batch::default(), 0);
-    let end = revisions.end;
+    let mut batch = Batch::default();
+    let mut bytes = 0;
+    let mut end = revisions.end;
+    let mut moved_keys = Vec::new();
+    let mut moved_rows = Vec::new();
+    // 1. Select the records by their pointers, which tell their sizes.
     let mut notes = reader.scan(Family::Meta, keys::pointed_in(revisions));
-    loop {
+    'selection: loop {
         let notes: Vec<Pair> = notes.by_ref().take(NOTES_AT_ONCE).collect::<Result<_, _>>()?;
-        let Some((first, _)) = notes.first() else { return Ok((batch, end)) };
+        let Some((first, _)) = notes.first() else { break };
         if bytes >= max_bytes {
-            return Ok((batch, keys::pointed_place(first)?.0));
+            end = keys::pointed_place(first)?.0;
+            break;
         }
         let mut newest = reader.pointers(&notes)?;
         for (note, key) in notes {
             let (revision, sub) = keys::pointed_place(&note)?;
             if bytes >= max_bytes {
-                return Ok((batch, revision));
+                end = revision;
+                break 'selection;
             }
-            if let Some(pointer) = newest.remove(&ValuePosition { revision, sub }) {
-                let record = reader.follow(&key, pointer)?;
-                bytes += record.len();
-                batch.put(Family::Current, key, record);
+            if let Some(row) = newest.remove(&ValuePosition { revision, sub }) {
+                bytes += Pointer::read(&row).map_or(0, |pointer| pointer.record_bytes);
+                moved_keys.push(key);
+                moved_rows.push(Some(row));
             }
             bytes += NOTE_BYTES;
             batch.delete(Family::Meta, note);
         }
     }
+    // 2. Read them together. Their changes are old and seldom cached, and writes wait meanwhile.
+    reader.follow_all(&moved_keys, &mut moved_rows)?;
+    for (key, record) in moved_keys.into_iter().zip(moved_rows.into_iter().flatten()) {
+        batch.put(Family::Current, key, record);
+    }
+    Ok((batch, end))
 }
 
 /// Reader of the state database that resolves pointers to whole records.
@@ -145,7 +157,7 @@ impl<R: Reader> ValueResolver<R> {
         record_of(key, place, self.0.get(Family::Changes, &place.key())?)
     }
 
-    /// Like [`ValueResolver::follow`], for the rows of ascending keys.
+    /// Like [`ValueResolver::follow`], for the rows of several keys.
     pub fn follow_all(&self, keys: &[Bytes], rows: &mut [Option<Bytes>]) -> Result<(), Fatal> {
         let pointers = rows.iter().enumerate().filter_map(|(at, row)| {
             let pointer = Pointer::read(row.as_ref()?)?;
