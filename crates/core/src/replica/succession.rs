@@ -41,7 +41,7 @@ use crate::proto::LogPosition;
 /// to a distant member and a sync. Every repeated request begins them again.
 const STAND_BACK_TICKS: usize = 3;
 
-/// What a follower does about the loss of its leader. Times are ticks of the leader's silence.
+/// Reaction of a follower to the loss of its leader. Times are ticks of the leader's silence.
 #[derive(Debug)]
 enum Stance {
     /// Waits for its place in line.
