@@ -244,6 +244,11 @@ impl Given {
                 {
                     self.warnings.push(format!("{variable} is ignored: it has no unit, such as s"));
                 }
+                // Scripts size their containers with this variable, often in MiB without a unit.
+                Some(Meaning::Flag(Flag { name: "memory", .. })) if !own::is_budget(value) => {
+                    let why = "it is no size of 256MiB or more";
+                    self.warnings.push(format!("{variable} is ignored: {why}"));
+                }
                 Some(Meaning::Flag(flag)) => self.parse(flag, value).map_err(|why| {
                     settings(format!("invalid value {value:?} for {variable}: {why}"))
                 })?,

@@ -8,6 +8,7 @@ use clap::{Arg, Args as _, Command};
 use super::flags::{Effect, FLAGS, Flag, ValueKind};
 use crate::{
     cli::{Args, Refusal, Settings},
+    config::MIN_MEMORY_BYTES,
     error::Fatal,
 };
 
@@ -51,6 +52,11 @@ pub(super) fn replacement(option: &str) -> Option<&'static str> {
     REPLACED.iter().find(|pair| pair.0 == option).map(|pair| pair.1)
 }
 
+/// Returns whether a member starts with this value of `--memory`.
+pub(super) fn is_budget(value: &str) -> bool {
+    parse([("memory", value)]).is_ok_and(|args| args.memory == 0 || args.memory >= MIN_MEMORY_BYTES)
+}
+
 /// Parses options, each a name and a value, as metastore's own command line does. Variables of
 /// metastore do not count.
 pub(super) fn parse<'a>(
@@ -82,7 +88,7 @@ mod tests {
             let parsed = parse([(flag.name, *value)]).map(|args| format!("{args:?}"));
             parsed.is_ok_and(|args| args != format!("{:?}", parse([]).expect("defaults")))
         };
-        let values = ["true", "false", "7s", "7MiB", "7"];
+        let values = ["true", "false", "7s", "700MiB", "7"];
         values.into_iter().find(is_other).unwrap_or_else(|| panic!("add a value for {}", flag.name))
     }
 
@@ -92,6 +98,16 @@ mod tests {
         let given = Given::read(&[], variables).expect("etcd starts with it");
         assert_eq!(given.get("request-timeout"), None);
         assert!(given.warnings[0].contains("no unit"), "{:?}", given.warnings);
+    }
+
+    #[test]
+    fn a_variable_that_is_no_memory_budget_is_ignored() {
+        for value in ["512", "128Mi", "plenty"] {
+            let variables = [("ETCD_MEMORY".to_owned(), value.to_owned())];
+            let given = Given::read(&[], variables).expect("etcd starts with it");
+            assert_eq!(given.get("memory"), None);
+            assert!(given.warnings[0].contains("256MiB or more"), "{:?}", given.warnings);
+        }
     }
 
     #[test]
