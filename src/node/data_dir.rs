@@ -32,6 +32,7 @@ use crate::{
     proto::LogPosition,
     raftlog,
     storage::{
+        DiskSpace,
         own_files::{self, RAFT, SNAP},
         removal,
         rocks::{Budget, Kind, RocksEngine, create_directory, sync_directory},
@@ -229,7 +230,7 @@ impl DataDir {
 
 /// Returns the free space on the disk of a directory; `u64::MAX` if its file system does not tell.
 fn free_bytes(dir: &Path) -> u64 {
-    rustix::fs::statvfs(dir).map_or(u64::MAX, |space| space.f_bavail.saturating_mul(space.f_frsize))
+    DiskSpace::of(dir).map_or(u64::MAX, |space| space.free)
 }
 
 /// Deletes a directory or a file, if it exists.

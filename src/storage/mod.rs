@@ -3,6 +3,7 @@
 //! The traits of an engine, the engine in memory and the keys come from the core. Both engines pass
 //! the test suite in `conformance`.
 
+mod disk_space;
 pub mod own_files;
 pub mod private;
 pub mod removal;
@@ -12,4 +13,5 @@ pub mod sums;
 #[cfg(test)]
 mod conformance;
 
+pub use disk_space::DiskSpace;
 pub use metastore_core::storage::*;

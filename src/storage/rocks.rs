@@ -42,8 +42,8 @@ use rocksdb::{
 };
 
 use super::{
-    Batch, BatchOp, Engine, Family, Floor, KeyBounds, Pair, RAFT_FAMILIES, Reader, STATE_FAMILIES,
-    Show, Values, removal,
+    Batch, BatchOp, DiskSpace, Engine, Family, Floor, KeyBounds, Pair, RAFT_FAMILIES, Reader,
+    STATE_FAMILIES, Show, Values, removal,
 };
 use crate::error::Fatal;
 use budget::{SCANNED_RECORD_BYTES, WorkingSet};
@@ -293,6 +293,11 @@ impl RocksEngine {
             write_stopped: db(properties::IS_WRITE_STOPPED) != 0,
             background_errors: db(properties::BACKGROUND_ERRORS),
         }
+    }
+
+    /// Returns the free space on the disk, or 0 if it is unknown: rewrites then do not begin.
+    fn free_bytes(&self) -> u64 {
+        DiskSpace::of(&self.0.dir).map_or(0, |space| space.free)
     }
 
     /// Returns the size of all blob files in bytes, garbage included.

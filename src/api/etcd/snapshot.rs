@@ -35,7 +35,7 @@ use crate::{
     machine::{BackupError, Exported, View},
     proto::etcdserverpb::SnapshotResponse,
     storage::{
-        bolt,
+        DiskSpace, bolt,
         rocks::{RocksEngine, bulk_read},
     },
 };
@@ -192,15 +192,13 @@ fn make(
         if is_abandoned.load(Ordering::Relaxed) {
             return Err("the client disconnected".to_owned());
         }
-        match rustix::fs::statvfs(scratch) {
-            Ok(space) if space.f_bavail.saturating_mul(space.f_frsize) < RESERVED_BYTES => {
-                Err(format!(
-                    "the disk of {} has less than {} MiB left; free space on it, or ask another \
+        match DiskSpace::of(scratch) {
+            Some(space) if space.free < RESERVED_BYTES => Err(format!(
+                "the disk of {} has less than {} MiB left; free space on it, or ask another \
                      member",
-                    scratch.display(),
-                    RESERVED_BYTES >> 20
-                ))
-            }
+                scratch.display(),
+                RESERVED_BYTES >> 20
+            )),
             // If the free space is unknown, the write itself will fail on a full disk.
             _ => Ok(()),
         }

@@ -13,6 +13,7 @@ use crate::{
     api::etcd::{ETCD_VERSION, cluster_version},
     metrics::{self, DatabaseSample, EtcdSample, Sample},
     proto::etcdserverpb::RangeRequest,
+    storage::DiskSpace,
 };
 
 /// Time that a scrape waits for the keys to be counted. The count goes on afterwards.
@@ -118,9 +119,7 @@ fn sample(api: &Api) -> Sample {
         })
         .collect();
     let alarms = api.handle.alarms();
-    let disk_bytes = rustix::fs::statvfs(api.handle.scratch_dir()).ok().map(|disk| {
-        (disk.f_bavail.saturating_mul(disk.f_frsize), disk.f_blocks.saturating_mul(disk.f_frsize))
-    });
+    let disk_bytes = DiskSpace::of(api.handle.scratch_dir()).map(|disk| (disk.free, disk.total));
     Sample {
         node: api.handle.status(),
         databases,

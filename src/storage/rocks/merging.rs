@@ -10,7 +10,8 @@
 //! Large values are stored in blob files. A compaction leaves them in place, except in the oldest
 //! blob files: it relocates the values there that are still in use, so that the files can be
 //! deleted. The amount relocated must depend on how many values are new, and must not grow with the
-//! total.
+//! total. RocksDB copies them whatever share of a file is garbage (`GarbageCollectBlobIfNeeded`),
+//! so it is told to copy none while there is little to gain.
 
 use std::{
     ffi::CStr,
@@ -19,7 +20,6 @@ use std::{
 
 use parking_lot::Mutex;
 use rocksdb::properties;
-use rustix::fs::statvfs;
 
 use super::{
     Kind, RocksEngine,
@@ -45,6 +45,9 @@ const NEW_OF_QUOTA: u64 = 10;
 /// Bytes of old values that a compaction examines for each byte of new ones. If half of the old
 /// values are still in use, this frees as much space as the new values take.
 const OLD_VALUES_FOR_NEW: u64 = 2;
+
+/// Divisor of the size of the blob files that gives the garbage from which on compactions collect it.
+const COLLECT_FROM_ONE_IN: u64 = 6;
 
 /// Maximum share of the values that a compaction examines, in thousandths.
 const MOST_CLEARED: u32 = 250;
@@ -175,7 +178,8 @@ impl RocksEngine {
             self.merge_at_once(files)?;
             *merged = files;
         }
-        let (cleared, before) = (values_cleared(self.apart_bytes(), files), merging.cleared());
+        let cleared = values_cleared(self.apart_bytes(), outdated_apart, files);
+        let before = merging.cleared();
         if cleared.abs_diff(before) > before / 4 {
             merging.cleared.store(cleared, Ordering::Relaxed);
             self.clear_values(cleared);
@@ -195,8 +199,7 @@ impl RocksEngine {
     /// there is.
     pub(super) fn clear_all_values(&self) -> bool {
         let apart = if self.0.kind == Kind::State { self.apart_bytes() } else { 0 };
-        let room = statvfs(&self.0.dir).map_or(0, |disk| disk.f_bavail * disk.f_frsize);
-        let clears = apart > 0 && room / 2 > apart;
+        let clears = apart > 0 && self.free_bytes() / 2 > apart;
         if clears {
             self.clear_values(1000);
         }
@@ -213,8 +216,11 @@ impl RocksEngine {
 }
 
 /// Returns the share of the values, in thousandths, to examine with each compaction of this many
-/// files.
-fn values_cleared(apart: u64, files: i32) -> u32 {
+/// files. The blob files have `apart` bytes, `garbage` included.
+fn values_cleared(apart: u64, garbage: u64, files: i32) -> u32 {
+    if garbage < apart / COLLECT_FROM_ONE_IN {
+        return 0;
+    }
     let new = u64::from(files.unsigned_abs()) * STATE_BUFFER_BYTES as u64;
     let part = (new * OLD_VALUES_FOR_NEW * 1000).checked_div(apart).unwrap_or(u64::MAX);
     u32::try_from(part).unwrap_or(u32::MAX).clamp(1, MOST_CLEARED)
@@ -224,7 +230,7 @@ fn values_cleared(apart: u64, files: i32) -> u32 {
 mod tests {
     use std::{fs, ops::Bound};
 
-    use rocksdb::WaitForCompactOptions;
+    use rocksdb::{BottommostLevelCompaction, CompactOptions, WaitForCompactOptions};
     use tempfile::TempDir;
 
     use super::*;
@@ -249,8 +255,42 @@ mod tests {
         for (gibibytes, files, cleared) in
             [(0, 10, 250), (1, 10, 250), (10, 32, 100), (100, 32, 10), (1 << 20, 32, 1)]
         {
-            assert_eq!(values_cleared(gibibytes << 30, files), cleared, "{gibibytes} GiB");
+            let apart = gibibytes << 30;
+            assert_eq!(values_cleared(apart, apart / 2, files), cleared, "{gibibytes} GiB");
         }
+    }
+
+    #[test]
+    fn a_merge_copies_old_values_only_if_they_lie_among_much_garbage() {
+        const FILES: u8 = 8;
+        let dir = TempDir::new().unwrap();
+        let engine = RocksEngine::open(dir.path(), Kind::State, &Budget::default()).unwrap();
+        let write_file = |keys: &[[u8; 2]]| {
+            let mut batch = Batch::default();
+            for key in keys {
+                let mut value = vec![0; 8 << 10];
+                rand::fill(&mut value[..]);
+                batch.put(Family::Current, key.to_vec(), value);
+            }
+            engine.write(batch, true).unwrap();
+        };
+        let oldest_after_merge = || {
+            engine.suit_merges().unwrap();
+            let mut options = CompactOptions::default();
+            options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
+            let family = engine.handle(Family::Current);
+            engine.0.db.compact_range_cf_opt(family, None::<&[u8]>, None::<&[u8]>, &options);
+            let paths = fs::read_dir(dir.path()).unwrap().map(|file| file.unwrap().path());
+            paths.filter(|path| path.extension().is_some_and(|it| it == "blob")).min().unwrap()
+        };
+        write_file(&[[0, 0], [1, 0]]);
+        let oldest = oldest_after_merge();
+        (1..FILES).for_each(|file| write_file(&[[0, file], [1, file]]));
+        assert_eq!(oldest_after_merge(), oldest);
+        (0..FILES).for_each(|file| write_file(&[[0, file]]));
+        // The first merge finds the garbage, and the second one collects it.
+        oldest_after_merge();
+        assert_ne!(oldest_after_merge(), oldest);
     }
 
     #[test]

@@ -15,6 +15,10 @@ pub(super) const MIB: usize = 1 << 20;
 /// bytes as RocksDB's default number of files, 4, would with write buffers of 32 MiB.
 pub(super) const STATE_FILES_MERGED: i32 = 10;
 
+/// The same number for the key index and for `meta`. Each of their files has few bytes, but spans
+/// all keys, so every compaction rewrites the whole level below.
+const SMALL_ROW_FILES_MERGED: i32 = 30;
+
 /// Maximum number of flushed files of the newest records compacted at once, see `merging`.
 pub(super) const MOST_FILES_MERGED: i32 = 96;
 
@@ -226,6 +230,9 @@ pub(super) fn family_options(
         options.set_blob_compression_type(DBCompressionType::Lz4);
         options.set_enable_blob_gc(true);
         options.set_blob_gc_force_threshold(VALUES_FORGOTTEN);
+    }
+    if matches!(family, Family::Deleted | Family::Meta) {
+        options.set_level_zero_file_num_compaction_trigger(SMALL_ROW_FILES_MERGED);
     }
     if family == Family::Deleted {
         // Every put writes a small row of the key index here. With the default sizes, the few new

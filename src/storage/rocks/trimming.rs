@@ -6,7 +6,6 @@
 //! of the rewrites so stays in proportion to what was written.
 
 use rocksdb::{BottommostLevelCompaction, CompactOptions, LiveFile, properties};
-use rustix::fs::statvfs;
 
 use super::{RocksEngine, merging::OUTDATED_APART, rows};
 use crate::{
@@ -31,8 +30,7 @@ impl RocksEngine {
     /// # Errors
     /// When the files cannot be listed.
     pub fn trim(&self, min_bytes: u64) -> Result<bool, Fatal> {
-        let free_bytes = || statvfs(&self.0.dir).map_or(0, |disk| disk.f_bavail * disk.f_frsize);
-        self.trim_within(min_bytes, free_bytes)
+        self.trim_within(min_bytes, || self.free_bytes())
     }
 
     /// Like [`trim`](Self::trim). Skips each rewrite whose files take more than half of the free
@@ -45,20 +43,24 @@ impl RocksEngine {
         if self.garbage_bytes()? < min_bytes.max(self.size_bytes() / TRIM_FROM_ONE_IN) {
             return Ok(false);
         }
-        let table_bytes = |family| self.property(family, properties::LIVE_SST_FILES_SIZE);
+        let copied_bytes = |family, blob_thousandths: u32| {
+            self.property(family, properties::LIVE_SST_FILES_SIZE)
+                + self.apart_bytes() / 1000 * u64::from(blob_thousandths)
+        };
         // Files of old changes could not be unlinked if they are in level 0, or have later ones too.
         let floor = keys::change(self.0.floor.of(Family::Changes), 0);
         for family in [Family::Changes, Family::Current, Family::Deleted, Family::History] {
             let end = (family == Family::Changes).then_some(&floor[..]);
-            if table_bytes(family) <= free_bytes() / 2 {
+            // Every merge of the newest records also rewrites their oldest blob files.
+            let thousandths = if family == Family::Current { self.0.merging.cleared() } else { 0 };
+            if copied_bytes(family, thousandths) <= free_bytes() / 2 {
                 self.merge(family, end, BottommostLevelCompaction::IfHaveCompactionFilter);
             }
         }
         // RocksDB knows the garbage in blob files only now that the outdated rows are dropped.
         for thousandths in BLOB_PASSES {
             let garbage = self.property(Family::Current, OUTDATED_APART);
-            let copied =
-                self.apart_bytes() / 1000 * u64::from(thousandths) + table_bytes(Family::Current);
+            let copied = copied_bytes(Family::Current, thousandths);
             if garbage <= self.size_bytes() / LEAVE_ONE_IN || copied > free_bytes() / 2 {
                 break;
             }
