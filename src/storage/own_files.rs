@@ -111,9 +111,13 @@ fn is_being_deleted(path: &Path) -> bool {
     extension.len() == 16 && extension.iter().all(u8::is_ascii_hexdigit)
 }
 
-fn is_part_of_database(dir: &Path) -> bool {
-    let mut entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    entries.any(|entry| entry.file_name().to_str().is_some_and(is_database_file))
+/// Returns whether a directory holds a file of a database, or nothing but the list of hashes with
+/// which a transfer begins. Beside other files that list proves nothing: back-ups have one too.
+pub(crate) fn is_part_of_database(dir: &Path) -> bool {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    let names: Vec<_> = entries.map(|entry| entry.file_name()).collect();
+    names == [super::sums::SUMS]
+        || names.iter().any(|name| name.to_str().is_some_and(is_database_file))
 }
 
 fn is_database_file(name: &str) -> bool {
@@ -121,7 +125,7 @@ fn is_database_file(name: &str) -> bool {
         number.len() >= 6 && is_index(number) && ["sst", "blob", "leaving"].contains(&extension)
     });
     is_numbered
-        || ["CURRENT", "IDENTITY", "LOCK", super::sums::SUMS].contains(&name)
+        || ["CURRENT", "IDENTITY", "LOCK"].contains(&name)
         || ["MANIFEST-", "OPTIONS-"].iter().any(|prefix| name.starts_with(prefix))
 }
 

@@ -8,7 +8,7 @@ use std::{
     path::Path,
 };
 
-use sha2::{Digest as _, Sha256};
+use aws_lc_rs::digest::{Context, SHA256};
 
 use crate::{error::Fatal, storage::rocks::sync_directory};
 
@@ -20,6 +20,26 @@ const BUFFER_BYTES: usize = 1 << 20;
 
 /// Bytes of a SHA-256.
 const HASH_BYTES: usize = 32;
+
+/// SHA-256 of a file. On processors without SHA instructions, AWS-LC uses vector instructions,
+/// which the crate `sha2` does not. There the hashes are most of the work of a transfer.
+pub(crate) struct FileHasher(Context);
+
+impl FileHasher {
+    pub fn new() -> Self {
+        Self(Context::new(&SHA256))
+    }
+
+    pub fn update(&mut self, bytes: &[u8]) {
+        self.0.update(bytes);
+    }
+
+    pub fn finish(self) -> [u8; HASH_BYTES] {
+        let mut hash = [0; HASH_BYTES];
+        hash.copy_from_slice(self.0.finish().as_ref());
+        hash
+    }
+}
 
 /// Writes the checksums of the files of `dir`, and syncs the checksum file. The caller must sync
 /// the directory.
@@ -80,11 +100,11 @@ pub fn drop_sums(dir: &Path) -> Result<(), Fatal> {
 
 /// Reads a file, and returns its SHA-256.
 pub(crate) fn hash_of(mut file: File) -> io::Result<[u8; HASH_BYTES]> {
-    let mut hash = Sha256::new();
+    let mut hash = FileHasher::new();
     let mut buffer = vec![0; BUFFER_BYTES];
     loop {
         match file.read(&mut buffer)? {
-            0 => return Ok(hash.finalize().into()),
+            0 => return Ok(hash.finish()),
             read => hash.update(&buffer[..read]),
         }
     }
@@ -111,6 +131,8 @@ fn damaged(dir: &Path, name: &str) -> Fatal {
 
 #[cfg(test)]
 mod tests {
+    use sha2::{Digest as _, Sha256};
+
     use super::*;
 
     fn directory() -> tempfile::TempDir {

@@ -17,7 +17,7 @@ use super::{
     hashes::{self, Hashes},
 };
 use crate::storage::{
-    removal,
+    own_files, removal,
     sums::{self, SUMS},
 };
 
@@ -115,6 +115,7 @@ fn is_partial(dir: &Path) -> bool {
     let numbers = dir.file_name().and_then(|name| name.to_str()?.strip_prefix(PREFIX));
     numbers.is_some_and(|numbers| numbers.split('-').all(|number| number.parse::<u64>().is_ok()))
         && dir.join(SUMS).is_file()
+        && own_files::is_part_of_database(dir)
 }
 
 fn listed(dir: &Path) -> Hashes {

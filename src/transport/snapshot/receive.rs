@@ -11,7 +11,6 @@ use axum::{body::BodyDataStream, http::StatusCode};
 use bytes::{Buf as _, Bytes};
 use prost::Message as _;
 use raft::eraftpb::{Message, MessageType};
-use sha2::{Digest as _, Sha256};
 use tokio::{sync::mpsc, task};
 
 use super::{
@@ -21,7 +20,10 @@ use super::{
 };
 use crate::{
     proto::{SnapshotFile, SnapshotHeader},
-    storage::{Paced, sums},
+    storage::{
+        Paced,
+        sums::{self, FileHasher},
+    },
     transport::frame::{self, FrameReader},
     version,
 };
@@ -256,7 +258,7 @@ impl Content {
     ) -> Result<[u8; HASH_BYTES], ReceiveError> {
         let file = File::create_new(path).map_err(ReceiveError::Local)?;
         let mut file = Paced::new(file);
-        let mut hash = Sha256::new();
+        let mut hash = FileHasher::new();
         let mut rest = expected.size;
         while rest > 0 {
             let part = self.take(rest, &expected.name)?;
@@ -269,7 +271,7 @@ impl Content {
             let rest = HASH_BYTES - sent_hash.len();
             sent_hash.extend_from_slice(&self.take(rest as u64, &expected.name)?);
         }
-        let hash: [u8; HASH_BYTES] = hash.finalize().into();
+        let hash = hash.finish();
         if sent_hash != hash {
             let why = format!("{} was damaged in transit", expected.name);
             return Err(ReceiveError::Sent(why));

@@ -19,7 +19,6 @@ use prost::Message as _;
 use protobuf::Message as _;
 use raft::eraftpb::Message;
 use reqwest::Body;
-use sha2::{Digest as _, Sha256};
 use tokio::{sync::mpsc, time};
 
 use super::{
@@ -29,12 +28,20 @@ use super::{
 use crate::{
     error::Fatal,
     proto::{Identity, SnapshotFile, SnapshotHeader},
-    storage::rocks::{Image, Inspection},
+    storage::{
+        rocks::{Image, Inspection},
+        sums::FileHasher,
+    },
     transport::client::{self, CallError, PeerClient},
 };
 
 /// Maximum delay that a late transfer may catch up at once.
 const MADE_UP: Duration = Duration::from_millis(20);
+
+/// Minimum bytes per second at which the files that a receiver has kept are verified. A low rate
+/// limit means a slow link. If it slowed this down too, each attempt on a link that breaks often
+/// would end before it has sent anything new.
+const MIN_SKIP_RATE: u64 = 256 << 20;
 
 /// Image to send, and its receiver.
 #[derive(Debug, Clone)]
@@ -311,10 +318,15 @@ impl ImageReader<'_> {
     /// files are those of this member, not that they are undamaged.
     fn skip(&mut self, bytes: u64) -> Result<(), SendError> {
         let Some(inspection) = &mut self.inspection else { return Ok(()) };
+        // A byte that is sent is read twice, so twice the rate is the same load on the disk.
+        let rate = match self.pace.rate {
+            0 => 0,
+            rate => rate.saturating_mul(2).max(MIN_SKIP_RATE),
+        };
+        let mut pace = RateLimiter { rate, due: Instant::now() };
         while self.bytes < bytes && !self.buffers.is_closed() {
             let length = (bytes - self.bytes).min(BUFFER_BYTES as u64);
-            // A byte that is sent is read twice, so twice the rate is the same load on the disk.
-            thread::sleep(self.pace.wait(length / 2, Instant::now()));
+            thread::sleep(pace.wait(length, Instant::now()));
             self.bytes += length;
             inspection.read_to(self.bytes)?;
             self.progress.fetch_add(1, Ordering::Relaxed);
@@ -325,7 +337,7 @@ impl ImageReader<'_> {
     /// Reads a file into the channel and returns its hash. Returns `None` if the channel is closed.
     fn read_file(&mut self, path: &Path, size: u64) -> Result<Option<Hash>, SendError> {
         let mut file = File::open(path)?;
-        let mut hash = Sha256::new();
+        let mut hash = FileHasher::new();
         let mut rest = size;
         while rest > 0 {
             let length = rest.min(BUFFER_BYTES as u64);
@@ -348,7 +360,7 @@ impl ImageReader<'_> {
                 inspection.read_to(self.bytes)?;
             }
         }
-        Ok(Some(hash.finalize().into()))
+        Ok(Some(hash.finish()))
     }
 }
 

@@ -17,7 +17,7 @@ const MIB: u64 = 1 << 20;
 /// Returns an image of four table files of 1 MiB each.
 fn tables() -> tempfile::TempDir {
     let dir = tempfile::tempdir().expect("a directory");
-    for name in ["1.sst", "2.sst", "3.sst", "4.sst"] {
+    for name in ["000001.sst", "000002.sst", "000003.sst", "000004.sst"] {
         fs::write(dir.path().join(name), content(name, MIB as usize)).expect("writable");
     }
     fs::write(dir.path().join("CURRENT"), "x").expect("writable");
@@ -102,10 +102,10 @@ async fn a_newer_checkpoint_reuses_only_files_with_the_same_content() {
     let mut transfer = transfer_of(&one, &two, image.path());
     break_off(&transfer, &two, 7 * MIB / 2).await;
     let newer = tempfile::tempdir().expect("a directory");
-    for name in ["1.sst", "CURRENT"] {
+    for name in ["000001.sst", "CURRENT"] {
         fs::hard_link(image.path().join(name), newer.path().join(name)).expect("a link");
     }
-    fs::write(newer.path().join("2.sst"), content("other", MIB as usize)).expect("writable");
+    fs::write(newer.path().join("000002.sst"), content("other", MIB as usize)).expect("writable");
     transfer.dir = newer.path().to_owned();
     transfer.message.mut_snapshot().mut_metadata().index += 1;
     assert_eq!(complete(&transfer, &mut two).await, 1);
@@ -117,7 +117,7 @@ async fn a_kept_file_that_was_damaged_is_sent_again() {
     let image = tables();
     let transfer = transfer_of(&one, &two, image.path());
     let kept = break_off(&transfer, &two, 7 * MIB / 2).await;
-    fs::write(kept.join("2.sst"), content("other", MIB as usize)).expect("writable");
+    fs::write(kept.join("000002.sst"), content("other", MIB as usize)).expect("writable");
     assert_eq!(complete(&transfer, &mut two).await, 2);
 }
 
@@ -154,6 +154,21 @@ async fn kept_files_give_way_to_a_sender_that_does_not_resume_and_expire() {
     let mut other = transfer_of(&one, &two, first.path());
     other.message.mut_snapshot().mut_metadata().index += 1;
     assert_eq!(complete(&other, &mut two).await, 4);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_directory_of_somebody_else_with_a_list_of_hashes_is_left_alone() {
+    let (one, two) = pair();
+    let foreign = two.snapshot_dir.path().join("recv-2025-12-01");
+    fs::create_dir(&foreign).expect("a directory");
+    for name in [sums::SUMS, "backup.db"] {
+        fs::write(foreign.join(name), "x").expect("writable");
+    }
+    let image = tables();
+    relayed(&transfer_of(&one, &two, image.path()), u64::MAX).await.0.expect("confirmed");
+    let later = SystemTime::now() + Duration::from_secs(2 * 3600);
+    snapshot::expire_partial(two.snapshot_dir.path(), later);
+    assert!(foreign.join("backup.db").exists());
 }
 
 #[tokio::test(flavor = "multi_thread")]
