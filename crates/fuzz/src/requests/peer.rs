@@ -38,12 +38,13 @@ pub fn bytes(dice: &mut Dice, known: Known) -> Vec<u8> {
         let length = dice.length();
         return dice.noise(length);
     }
-    let (method, path, body) = match dice.below(10) {
+    let (method, path, body) = match dice.below(11) {
         0..=3 => ("POST", dice.word(&STREAMS), frames(dice)),
         4 => ("POST", "/raft/forward", forward(dice)),
         5 => ("POST", "/raft/forwards", forwards(dice)),
         6 => ("POST", "/raft/snapshot", transfer(dice)),
         7 | 8 => ("POST", "/raft/join", join(dice)),
+        9 => ("POST", "/raft/stream/forwards", forward_frames(dice)),
         _ => {
             let (method, path) = dice.pick(&OTHERS);
             (*method, *path, noise(dice))
@@ -171,6 +172,23 @@ struct Batch {
 fn forwards(dice: &mut Dice) -> Vec<u8> {
     let count = if dice.percent(95) { dice.below(8) } else { 500 + dice.below(30) };
     Batch { requests: (0..count).map(|_| forward(dice)).collect() }.encode_to_vec()
+}
+
+/// Generates the frames of a stream of forwarded requests. The last one may be cut off, or announce
+/// any length.
+fn forward_frames(dice: &mut Dice) -> Vec<u8> {
+    let mut stream = Vec::new();
+    for _ in 0..dice.below(8) {
+        let request = forward(dice);
+        stream.extend((request.len() as u32).to_be_bytes());
+        stream.extend(request);
+    }
+    match dice.below(10) {
+        0 => drop(stream.pop()),
+        1 => stream.extend((dice.magnitude() as u32).to_be_bytes()),
+        _ => {}
+    }
+    stream
 }
 
 /// Returns whether a forwarded request keeps the member as the only voter, and keeps the peer in
