@@ -487,6 +487,11 @@ impl Cluster {
         self.pids().map(|pid| usage::memory(pid, name)).sum()
     }
 
+    /// Like [`Self::memory`], for the member that has the most. Skips members that have ended.
+    pub fn largest_memory(&self, name: &str) -> Option<u64> {
+        self.pids().flat_map(|pid| usage::memory(pid, name)).max()
+    }
+
     /// Returns the sum of a counter of the members' input and output, such as `write_bytes`.
     ///
     /// # Errors

@@ -31,10 +31,11 @@ use std::{
 
 use clap::Parser;
 use metastore_bench::{Failure, Options as Load};
+use metastore_client::quantity::parse_size;
 
-use cluster::{Cluster, Store};
+use cluster::{Cluster, Setup, Store};
 use conditions::Condition;
-use table::Table;
+use table::{Quantity, Table, mib};
 
 /// Name that selects all loads on an undisturbed cluster.
 const LOADS: &str = "loads";
@@ -111,6 +112,11 @@ pub struct Options {
     #[arg(long, conflicts_with = "sizes")]
     pub quick: bool,
 
+    /// Memory of each member: the limit of its cgroup, or metastore's budget where no cgroup can be
+    /// made. The row big and --sizes ignore it [default: no limit, or 2GiB with --scale].
+    #[arg(long, value_name = "SIZE", value_parser = parse_size, conflicts_with_all = ["tls", "users"])]
+    pub memory: Option<u64>,
+
     /// Measure metastore only, without etcd.
     #[arg(long)]
     pub alone: bool,
@@ -144,6 +150,12 @@ impl Options {
             Store::Metastore => &self.metastore,
             Store::Etcd => &self.etcd,
         }
+    }
+
+    /// Starts three members with the memory of `--memory`.
+    fn start(&self, store: Store, setup: Setup) -> Result<Cluster> {
+        let setup = Setup { memory: self.memory, ..setup };
+        Cluster::start_with(store, self.program(store), MEMBERS, setup)
     }
 
     fn stores(&self) -> &'static [Store] {
@@ -293,7 +305,10 @@ fn each_store(
 fn compare(options: &Options, round: u32, table: &mut Table) {
     let mut clusters = Vec::new();
     for &store in options.stores() {
-        let filled = Cluster::start(store, options.program(store), MEMBERS).and_then(|cluster| {
+        let filled = options.start(store, Setup::default()).and_then(|cluster| {
+            if options.memory.is_some() {
+                table.note(cluster.describe_memory());
+            }
             rows::fill(&cluster, rows::key_space(options))?;
             cluster.suspend();
             Ok(cluster)
@@ -336,6 +351,8 @@ fn compare(options: &Options, round: u32, table: &mut Table) {
         // A program that is built for PGO writes its counters only at a clean stop.
         let ended = cluster.resume().and_then(|()| {
             table.add_memory(store, cluster.memory("VmHWM")?);
+            let largest = mib(cluster.largest_memory("VmHWM").unwrap_or(0));
+            table.add_value(store, "largest member", Quantity::Named("MiB at most"), largest);
             cluster.stop_all()
         });
         if let Err(stop) = ended {

@@ -30,6 +30,9 @@ use super::{
 const PERIODS: u32 = 30;
 const PERIODS_AT_EACH_END: usize = 5;
 
+/// Memory of each member, unless `--memory` is given.
+const MEMORY_BYTES: u64 = 2 << 30;
+
 /// Time for which the restarted member is away.
 const AWAY: Duration = Duration::from_secs(10);
 
@@ -56,10 +59,6 @@ pub struct ScaleOptions {
     /// Duration of the run. It goes on until the replaced member has caught up.
     #[arg(long = "minutes", value_name = "N", default_value = "30", value_parser = parse_minutes)]
     duration: Duration,
-
-    /// Memory of each member.
-    #[arg(long, value_name = "SIZE", default_value = "2GiB", value_parser = parse_size)]
-    memory: u64,
 
     /// Writes per second [default: as many as the members and the watches take].
     #[arg(long, value_name = "N", value_parser = parse_count::<u64>)]
@@ -106,7 +105,7 @@ pub fn prove(options: &Options, store: Store, table: &mut Table) -> Result<()> {
         fs::create_dir_all(logs).map_err(|cause| Stop::failed("make --logs", &cause))?;
     }
     let setup = Setup {
-        memory: Some(scale.memory),
+        memory: Some(options.memory.unwrap_or(MEMORY_BYTES)),
         election_timeout: options.election_timeout(),
         logs: scale.logs.clone(),
         ..Setup::default()
@@ -335,7 +334,7 @@ impl Proof<'_> {
             self.term = term;
         }
         // A member that has just ended has no memory; the next look finds its end.
-        let largest = |name| self.cluster.pids().flat_map(|pid| usage::memory(pid, name)).max();
+        let largest = |name| self.cluster.largest_memory(name);
         if let Some((resident, anonymous)) = largest("VmRSS").zip(largest("RssAnon")) {
             self.samples.push(Sample { time: self.begun.elapsed(), resident, anonymous });
         }

@@ -54,6 +54,13 @@ fn delays_reach_the_members() {
 }
 
 #[test]
+fn the_loads_run_with_a_limit_on_memory() {
+    let Some(output) = quick(&["--only", "put, 1 client", "--memory", "512 MiB"]) else { return };
+    assert!(output.contains("and `--memory "), "{output}");
+    assert!(value(&output, "largest member | MiB at most") > 0.0, "{output}");
+}
+
+#[test]
 fn a_row_that_fails_loses_no_other() {
     let mut output = String::new();
     let options = parse("false", &["--only", "idle|failover"]);

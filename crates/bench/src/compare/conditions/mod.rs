@@ -12,7 +12,7 @@ use metastore_bench::{Options as Load, Report, Workload};
 use rustix::process::Signal;
 
 use super::{
-    MEMBERS, Options, Result,
+    Options, Result,
     cluster::{Cluster, Setup, Store},
     rows,
     table::{Quantity, Table},
@@ -86,7 +86,7 @@ struct Trial<'a> {
 impl Trial<'_> {
     /// Starts three members.
     fn start(&self, setup: Setup) -> Result<Cluster> {
-        Cluster::start_with(self.store, self.options.program(self.store), MEMBERS, setup)
+        self.options.start(self.store, setup)
     }
 
     /// Returns a load on one member that takes `share` of `--seconds`.
