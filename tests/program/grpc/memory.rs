@@ -48,7 +48,8 @@ async fn the_largest_request_passes_the_smallest_budget() {
 
 #[tokio::test]
 async fn the_files_of_many_snapshots_are_merged() {
-    const SNAPSHOTS: usize = 60;
+    // More than the files that all families together collect before RocksDB merges them.
+    const SNAPSHOTS: usize = 160;
     let server = Server::start(&[("--snapshot-count", "1")]).await;
     let mut kv = server.kv().await;
     for n in 0..SNAPSHOTS {
