@@ -16,6 +16,7 @@ mod log_files;
 mod lookup_pool;
 mod merging;
 mod options;
+mod read_counter;
 mod rows;
 mod small_files;
 mod trimming;

@@ -1,8 +1,8 @@
 //! Read-only access to a checkpoint on disk.
 
 use std::{
-    collections::VecDeque,
     path::{Path, PathBuf},
+    slice,
 };
 
 use bytes::Bytes;
@@ -11,8 +11,9 @@ use rocksdb::{
 };
 
 use super::{
-    APART_BYTES, Budget, Kind, fatal, log_files,
+    Budget, Kind, fatal, log_files,
     options::{database_options, family_options},
+    read_counter::ReadCounter,
     rows::{Pairs, Rows},
 };
 use crate::{
@@ -68,21 +69,10 @@ impl Image {
     /// Starts a verification of every record.
     ///
     /// # Errors
-    /// When the list of table files cannot be read.
+    /// Never. Damage is reported when it is read.
     pub fn inspect(&self) -> Result<Inspection<'_>, Fatal> {
-        let tables = self.db.live_files().map_err(|cause| self.unreadable(&cause))?;
-        let families = Kind::State.families().iter().map(|&family| {
-            let tables = tables.iter().filter(|table| table.column_family_name == family.name());
-            // The list contains only table files, not blob files (`GetLiveFilesMetaData` in
-            // `db/version_set.cc`).
-            let apart = self.db.property_int_value_cf(self.handle(family), APART_BYTES);
-            let apart = apart.ok().flatten().unwrap_or(0) as f64;
-            let (bytes, records) = tables.fold((apart, 0.0), |(bytes, records), table| {
-                (bytes + table.size as f64, records + table.num_entries as f64)
-            });
-            (family, if records > 0.0 { bytes / records } else { 0.0 })
-        });
-        Ok(Inspection { image: self, families: families.collect(), family: None, seen: 0.0 })
+        let families = Kind::State.families().iter();
+        Ok(Inspection { image: self, families, records: None, seen: 0 })
     }
 
     fn handle(&self, family: Family) -> &ColumnFamily {
@@ -98,42 +88,47 @@ impl Image {
 /// of a table has a checksum.
 pub struct Inspection<'a> {
     image: &'a Image,
-    /// Families still to be read, each with the average bytes that a record takes in its files.
-    families: VecDeque<(Family, f64)>,
-    /// The family that is being read, with the same average.
-    family: Option<(DBRawIterator<'a>, f64)>,
-    /// Estimated bytes of files that the records read so far take, by that average. Never exceeds
-    /// the size of all files, because overwritten records are skipped.
-    seen: f64,
+    /// Families still to be read.
+    families: slice::Iter<'static, Family>,
+    /// Records of the family that is being read.
+    records: Option<DBRawIterator<'a>>,
+    /// Bytes that RocksDB has read from the files so far. Garbage in blob files is never read, so an
+    /// inspection that keeps pace with a transfer ends before it.
+    seen: u64,
 }
 
 impl Inspection<'_> {
-    /// Continues until the records read so far take `bytes` of the files, all are read, or the
-    /// limit for one call is reached.
+    /// Continues until `bytes` of the files are read, all records are read, or the limit for one
+    /// call is reached.
     ///
     /// # Errors
     /// When something is damaged or cannot be read.
     pub fn read_to(&mut self, bytes: u64) -> Result<(), Fatal> {
-        let mut read = 0;
-        while self.seen < bytes as f64 && read < MAX_AT_ONCE {
-            let Some((records, bytes_each)) = &mut self.family else {
-                let Some((family, bytes_each)) = self.families.pop_front() else { break };
-                let mut options = ReadOptions::default();
-                options.fill_cache(false);
-                let handle = self.image.handle(family);
-                let mut records = self.image.db.raw_iterator_cf_opt(handle, options);
-                records.seek_to_first();
-                self.family = Some((records, bytes_each));
-                continue;
-            };
-            if let Some((key, value)) = records.item() {
-                read += key.len() + value.len();
-                records.next();
-                self.seen += *bytes_each;
-            } else {
-                records.status().map_err(|cause| self.image.unreadable(&cause))?;
-                self.family = None;
+        let mut counter = ReadCounter::start();
+        let mut record_bytes = 0;
+        while self.seen < bytes && record_bytes < MAX_AT_ONCE {
+            match &mut self.records {
+                Some(records) => match records.item() {
+                    Some((key, value)) => {
+                        record_bytes += key.len() + value.len();
+                        records.next();
+                    }
+                    None => {
+                        records.status().map_err(|cause| self.image.unreadable(&cause))?;
+                        self.records = None;
+                    }
+                },
+                None => {
+                    let Some(&family) = self.families.next() else { break };
+                    let mut options = ReadOptions::default();
+                    options.fill_cache(false);
+                    let handle = self.image.handle(family);
+                    let mut records = self.image.db.raw_iterator_cf_opt(handle, options);
+                    records.seek_to_first();
+                    self.records = Some(records);
+                }
             }
+            self.seen += counter.take();
         }
         Ok(())
     }
@@ -143,10 +138,14 @@ impl Inspection<'_> {
     /// # Errors
     /// As [`Self::read_to`].
     pub fn finish(&mut self) -> Result<(), Fatal> {
-        while self.family.is_some() || !self.families.is_empty() {
+        while !self.is_finished() {
             self.read_to(u64::MAX)?;
         }
         Ok(())
+    }
+
+    fn is_finished(&self) -> bool {
+        self.records.is_none() && self.families.len() == 0
     }
 }
 
@@ -176,7 +175,7 @@ mod tests {
     use std::fs;
 
     use super::*;
-    use crate::storage::{Batch, Engine as _, rocks::RocksEngine};
+    use crate::storage::{Batch, Engine as _, keys, rocks::RocksEngine};
 
     fn inspect(image: &Path) -> Result<(), Fatal> {
         Image::open(image)?.inspect()?.finish()
@@ -202,12 +201,39 @@ mod tests {
         let bytes = VALUES * 100_000;
         for quarter in 1..=3 {
             inspection.read_to(bytes / 4 * quarter).unwrap();
-            let (records, _) = inspection.family.as_ref().expect("values are left");
+            let records = inspection.records.as_ref().expect("values are left");
             let next = u64::from_be_bytes(records.key().unwrap().try_into().unwrap());
             assert!(next.abs_diff(VALUES / 4 * quarter) <= 1, "{next} after {quarter} quarters");
         }
         inspection.finish().unwrap();
-        assert!(inspection.seen >= bytes as f64 * 0.99);
+        assert!(inspection.seen >= bytes);
+    }
+
+    /// What is left at the end of a transfer is read while the receiver hears nothing.
+    #[test]
+    fn an_image_of_many_files_is_inspected_as_fast_as_it_is_sent() {
+        const FILES: u64 = 120;
+        const FILE_BYTES: u64 = 32 << 10;
+        let dir = tempfile::tempdir().unwrap();
+        let engine =
+            RocksEngine::open(&dir.path().join("db"), Kind::State, &Budget::default()).unwrap();
+        for revision in 0..FILES {
+            let mut value = vec![0; FILE_BYTES as usize];
+            rand::fill(&mut value[..]);
+            let mut batch = Batch::default();
+            batch.put(Family::Changes, keys::change(revision, 0).to_vec(), value);
+            engine.write(batch, true).unwrap();
+        }
+        let image = dir.path().join("image");
+        engine.checkpoint(&image).unwrap();
+        let files = fs::read_dir(&image).unwrap().map(|file| file.unwrap().metadata().unwrap());
+        let bytes: u64 = files.map(|file| file.len()).sum();
+        let image = Image::open(&image).unwrap();
+        let mut inspection = image.inspect().unwrap();
+        inspection.read_to(bytes / 2).unwrap();
+        assert!(!inspection.is_finished());
+        inspection.read_to(bytes).unwrap();
+        assert!(inspection.is_finished(), "{} of {bytes} bytes", inspection.seen);
     }
 
     #[test]
