@@ -56,7 +56,8 @@ pub struct ScaleOptions {
     #[arg(value_parser = clap::value_parser!(u64).range(1..=100))]
     disk_percent: u64,
 
-    /// Duration of the run. It goes on until the replaced member has caught up.
+    /// Duration of the run. It is extended so that the new member votes during all of the last
+    /// sixth.
     #[arg(long = "minutes", value_name = "N", default_value = "30", value_parser = parse_minutes)]
     duration: Duration,
 
@@ -267,7 +268,9 @@ impl Proof<'_> {
         self.cluster.replace(replaced, self.leader)?;
         self.wait_for_voter("new member", replaced, has_ended)?;
 
-        self.wait_until(duration, has_ended)?;
+        // The last minutes are compared with the first, so they must not include the catch-up.
+        let last_minutes = duration / PERIODS * PERIODS_AT_EACH_END as u32;
+        self.wait_until(duration.max(self.begun.elapsed() + last_minutes), has_ended)?;
         load.finish();
         while !has_ended() {
             self.pause()?;
