@@ -41,10 +41,6 @@ use crate::{
     transport::snapshot,
 };
 
-/// Minimum free disk space for a node to start: RocksDB cannot recover from a full disk without
-/// room to write.
-const MIN_FREE_BYTES: u64 = 64 << 20;
-
 /// Data directory of the node. Clones share its state.
 #[derive(Debug, Clone)]
 pub(super) struct DataDir {
@@ -92,10 +88,10 @@ impl DataDir {
             )
         })?;
         let free = free_bytes(&root);
-        if free < MIN_FREE_BYTES {
+        if free < DiskSpace::MIN_FREE {
             return Err(Fatal::new(
                 format!("only {} MiB are free on the disk of {}", free >> 20, root.display()),
-                format!("free at least {} MiB and start again", MIN_FREE_BYTES >> 20),
+                format!("free at least {} MiB and start again", DiskSpace::MIN_FREE >> 20),
             ));
         }
         Ok(Self {

@@ -12,6 +12,10 @@ pub struct DiskSpace {
 }
 
 impl DiskSpace {
+    /// Minimum free bytes that a member needs: RocksDB cannot recover from a full disk without room
+    /// to write.
+    pub const MIN_FREE: u64 = 64 << 20;
+
     /// Returns the space on the disk of a directory, or `None` if its file system does not tell.
     pub fn of(dir: &Path) -> Option<Self> {
         let disk = rustix::fs::statvfs(dir).ok()?;

@@ -55,7 +55,7 @@ pub async fn receive(
 ) -> Result<(Message, PathBuf), NotReceived> {
     let received = snapshot::receive(body(chunks), snapshot::Extent::Whole, parent, from, to).await;
     received.map_err(|failure| NotReceived {
-        is_of_sender: matches!(failure, ReceiveError::Sent(_)),
+        is_of_sender: !matches!(failure, ReceiveError::Local(_)),
         why: failure.to_string(),
     })
 }

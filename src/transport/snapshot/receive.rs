@@ -21,7 +21,7 @@ use super::{
 use crate::{
     proto::{SnapshotFile, SnapshotHeader},
     storage::{
-        Paced,
+        DiskSpace, Paced,
         sums::{self, FileHasher},
     },
     transport::frame::{self, FrameReader},
@@ -45,6 +45,8 @@ pub(in crate::transport) enum Extent {
 pub(in crate::transport) enum ReceiveError {
     /// The received data are not a complete and undamaged image for this member.
     Sent(String),
+    /// The image is announced with more bytes than this member's disk has free.
+    NoRoom { needed: u64, free: u64 },
     /// This member could not store the image.
     Local(io::Error),
 }
@@ -54,6 +56,7 @@ impl ReceiveError {
     pub(in crate::transport) fn status(&self) -> StatusCode {
         match self {
             Self::Sent(_) => StatusCode::BAD_REQUEST,
+            Self::NoRoom { .. } => StatusCode::INSUFFICIENT_STORAGE,
             Self::Local(error) => match error.kind() {
                 io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
                     StatusCode::INSUFFICIENT_STORAGE
@@ -68,6 +71,13 @@ impl fmt::Display for ReceiveError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Sent(why) => f.write_str(why),
+            Self::NoRoom { needed, free } => write!(
+                f,
+                "the snapshot needs {} MiB, and the receiver's disk has {} MiB free; make room \
+                 there, or replace the member",
+                needed.div_ceil(1 << 20),
+                free >> 20
+            ),
             Self::Local(error) => write!(f, "cannot store the snapshot: {error}"),
         }
     }
@@ -214,6 +224,8 @@ fn store(
     let gone = || ReceiveError::Sent("files of the earlier transfer are gone".to_owned());
     let begun = Partial::begin(parent, dir, kept).map_err(ReceiveError::Local)?;
     let mut partial = begun.ok_or_else(gone)?;
+    let missing = files.iter().filter(|file| !kept.contains_key(&file.name));
+    check_room(dir, missing.map(|file| file.size).sum())?;
     let mut content = Content { waiting, present: Bytes::new() };
     let mut hashes = Vec::with_capacity(files.len());
     for file in files {
@@ -236,6 +248,16 @@ fn store(
         .and_then(|()| sync_dir(dir))
         .and_then(|()| sync_dir(parent))
         .map_err(ReceiveError::Local)
+}
+
+/// Refuses files that do not fit beside the member's present state. They would fill the disk at each
+/// attempt, and a write to the raft log at that moment would stop the member.
+fn check_room(dir: &Path, bytes: u64) -> Result<(), ReceiveError> {
+    let needed = bytes.saturating_add(DiskSpace::MIN_FREE);
+    match DiskSpace::of(dir) {
+        Some(DiskSpace { free, .. }) if free < needed => Err(ReceiveError::NoRoom { needed, free }),
+        _ => Ok(()),
+    }
 }
 
 /// Makes the file names in a directory durable (fsync).

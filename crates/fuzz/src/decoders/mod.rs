@@ -19,6 +19,7 @@ pub use transfers::{Transfers, transfer};
 
 use std::{io, path::Path};
 
+use metastore::storage::DiskSpace;
 use tempfile::TempDir;
 
 use crate::{dice::Dice, mutate::mutate};
@@ -50,5 +51,7 @@ fn input(dice: &mut Dice, make: &mut dyn FnMut(&mut Dice) -> Vec<u8>) -> Vec<u8>
 /// Creates a directory for temporary files, in memory if possible.
 pub fn scratch() -> io::Result<TempDir> {
     let memory = Path::new("/dev/shm");
-    if memory.is_dir() { tempfile::tempdir_in(memory) } else { tempfile::tempdir() }
+    // Containers often have too little there for a member to accept a snapshot.
+    let has_room = DiskSpace::of(memory).is_some_and(|space| space.free > 2 * DiskSpace::MIN_FREE);
+    if has_room { tempfile::tempdir_in(memory) } else { tempfile::tempdir() }
 }
