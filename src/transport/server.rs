@@ -84,6 +84,7 @@ pub fn router(service: Arc<dyn PeerService>, client: PeerClient, options: Server
         options,
         streams: Mutex::default(),
         receiving: Arc::new(Semaphore::new(1)),
+        kept_files: snapshot::KeptFiles::default(),
         incompatible_peers: Throttle::new(LOG_INTERVAL),
         joining: Semaphore::new(MAX_JOINS),
         refusals: Throttle::new(LOG_INTERVAL),
@@ -117,6 +118,7 @@ struct Server {
     // ends the older one, so each member has at most one of each kind.
     streams: Mutex<HashMap<(u64, StreamKind), CancellationToken>>,
     receiving: Arc<Semaphore>,
+    kept_files: snapshot::KeptFiles,
     incompatible_peers: Throttle,
     joining: Semaphore,
     refusals: Throttle,

@@ -39,7 +39,7 @@ pub(super) async fn list_kept(
     let (lines, mut list) = mpsc::channel(1);
     tokio::task::spawn_blocking(move || {
         let offer = |line| lines.blocking_send(Ok::<_, Infallible>(line)).is_ok();
-        snapshot::offer_kept(&server.options.snapshot_dir, offer);
+        server.kept_files.offer(&server.options.snapshot_dir, offer);
         // Before the answer ends, because the transfer follows at once.
         drop(turn);
         drop(lines);

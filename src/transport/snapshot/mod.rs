@@ -22,7 +22,7 @@ pub use hashes::SentHashes;
 pub use partial::{expire_partial, is_resumable};
 pub use send::{SendError, Transfer, send};
 
-pub(super) use partial::offer_kept;
+pub(super) use partial::KeptFiles;
 pub(super) use receive::{Extent, ReceiveError, discard, receive};
 
 /// Path of the request.

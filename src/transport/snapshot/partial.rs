@@ -1,20 +1,23 @@
 //! Images that have arrived in part, from which the next transfer resumes.
 //!
 //! The directory of a transfer lists each file with its hash, once that file is verified and
-//! durable. The list is only a hint: a file is read and hashed again before it is offered to a
-//! sender. A transfer takes over the files that its sender names, and deletes all others. So there
-//! is at most one such directory.
+//! durable. The list is only a hint: a file is read and hashed again before it is first offered
+//! to a sender. A transfer takes over the files that its sender names, and deletes all others. So
+//! there is at most one such directory.
 
 use std::{
+    collections::HashMap,
     fs::{self, File},
     io::{self, Write as _},
     path::{Path, PathBuf},
     time::{Duration, SystemTime},
 };
 
+use parking_lot::Mutex;
+
 use super::{
     Hash,
-    hashes::{self, Hashes},
+    hashes::{self, FileId, Hashes},
 };
 use crate::storage::{
     own_files, removal,
@@ -80,15 +83,36 @@ pub fn is_resumable(dir: &Path) -> bool {
     is_partial(dir) && listed(dir).into_keys().map(size).sum::<u64>() >= MIN_KEPT_BYTES
 }
 
-/// Passes the undamaged files of a partial image under `parent` to `offer`, each as a line of a list
-/// of hashes, until it returns false.
-pub(in crate::transport) fn offer_kept(parent: &Path, mut offer: impl FnMut(String) -> bool) {
-    let Some(dir) = find(parent).pop() else { return };
-    for (name, hash) in listed(&dir) {
-        let found = File::open(dir.join(&name)).and_then(sums::hash_of);
-        if found.is_ok_and(|found| found == hash) && !offer(hashes::line(&name, &hash)) {
-            return;
+/// Kept files that this process has read again, with the hashes that it found. If each attempt read
+/// them all, none would get further on a link that breaks in less time than that takes.
+#[derive(Debug, Default)]
+pub(in crate::transport) struct KeptFiles(Mutex<HashMap<FileId, Hash>>);
+
+impl KeptFiles {
+    /// Passes the undamaged files of a partial image under `parent` to `offer`, each as a line of a
+    /// list of hashes, until it returns false.
+    pub fn offer(&self, parent: &Path, mut offer: impl FnMut(String) -> bool) {
+        let Some(dir) = find(parent).pop() else { return };
+        let listed = listed(&dir);
+        self.0.lock().retain(|file, _| listed.contains_key(&file.name));
+        for (name, hash) in listed {
+            let is_sound = self.hash_of(&dir, &name).is_ok_and(|found| found == hash);
+            if is_sound && !offer(hashes::line(&name, &hash)) {
+                return;
+            }
         }
+    }
+
+    /// Returns the hash of a file. Reads it only if it is new or has changed.
+    fn hash_of(&self, dir: &Path, name: &str) -> io::Result<Hash> {
+        let file = File::open(dir.join(name))?;
+        let id = FileId::new(name.to_owned(), &file.metadata()?);
+        if let Some(hash) = self.0.lock().get(&id) {
+            return Ok(*hash);
+        }
+        let hash = sums::hash_of(file)?;
+        self.0.lock().insert(id, hash);
+        Ok(hash)
     }
 }
 

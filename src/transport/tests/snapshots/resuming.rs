@@ -122,6 +122,26 @@ async fn a_kept_file_that_was_damaged_is_sent_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_kept_file_is_read_again_only_when_it_has_changed() {
+    let (one, two) = pair();
+    let image = tables();
+    let kept = break_off(&transfer_of(&one, &two, image.path()), &two, 5 * MIB / 2).await;
+    let is_offered = async || {
+        let answer = two.post("/raft/snapshot/kept", 1).send().await.expect("an answer");
+        answer.text().await.expect("a whole list").contains("000001.sst")
+    };
+    // Other content with the same size and time shows whether the file is read.
+    let path = kept.join("000001.sst");
+    let modified = fs::metadata(&path).and_then(|file| file.modified()).expect("a time");
+    fs::write(&path, content("other", MIB as usize)).expect("writable");
+    let file = fs::File::open(&path).expect("there");
+    file.set_modified(modified).expect("writable");
+    assert!(is_offered().await);
+    file.set_modified(modified + Duration::from_secs(1)).expect("writable");
+    assert!(!is_offered().await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn damage_in_a_file_that_is_not_sent_again_is_found() {
     let (one, two) = pair();
     let (dir, table) = checkpoint();
