@@ -42,6 +42,9 @@ const MIN_LIMIT: Duration = Duration::from_secs(300);
 /// Interval between the lines about the fill.
 const FILL_REPORTS: Duration = Duration::from_secs(30);
 
+/// Bytes per second that all members together write, below which they count as idle.
+const IDLE_RATE: f64 = 1e6;
+
 /// Options of `--scale`.
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "With --scale")]
@@ -55,6 +58,11 @@ pub struct ScaleOptions {
     #[arg(long, value_name = "PERCENT", default_value_t = 50)]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=100))]
     disk_percent: u64,
+
+    /// Compact the history of the fill, and begin the run once the members are idle. Otherwise
+    /// they move the fill's values out of that history during the run.
+    #[arg(long)]
+    settle: bool,
 
     /// Duration of the run. It is extended so that the new member votes during all of the last
     /// sixth.
@@ -136,6 +144,9 @@ pub fn prove(options: &Options, store: Store, table: &mut Table) -> Result<()> {
         samples: Vec::new(),
     };
     proof.fill(&load)?;
+    if scale.settle {
+        proof.settle()?;
+    }
     proof.run(&load)
 }
 
@@ -211,6 +222,33 @@ impl Proof<'_> {
         eprintln!("{note}");
         self.table.note(note);
         self.look()
+    }
+
+    /// Compacts the history of the fill, and waits until the members write next to nothing.
+    fn settle(&mut self) -> Result<()> {
+        // The first compaction of the run is at the newest revision, and must not find it done.
+        let revision = self.cluster.standing(self.leader)?.revision.saturating_sub(1);
+        let endpoint = self.cluster.endpoint(self.leader);
+        metastore_bench::compact(&endpoint, self.cluster.clients(), revision)
+            .map_err(|error| Stop::failed("compact", &error))?;
+        self.begun = Instant::now();
+        let period = self.scale.duration / PERIODS;
+        loop {
+            let written = self.cluster.io("wchar")?;
+            self.wait_until(self.begun.elapsed() + period, &|| false)?;
+            let written = self.cluster.io("wchar")? - written;
+            if written as f64 / period.as_secs_f64() < IDLE_RATE {
+                break;
+            }
+            if self.begun.elapsed() > 2 * self.limit() {
+                return Err(Stop::Failed("the members do not become idle".into()));
+            }
+        }
+        let name = "compaction of the fill";
+        self.record(name, "s until the members are idle", self.begun.elapsed().as_secs_f64());
+        self.record_size(name);
+        self.announce("the members are idle");
+        Ok(())
     }
 
     fn record_size(&mut self, name: &str) {

@@ -37,10 +37,9 @@ fn value(output: &str, cells: &str) -> f64 {
 
 #[test]
 fn scale_loses_no_watch_while_members_are_restarted_and_replaced() {
-    let Some(output) = quick(&["--scale", "--size", "2MB", "--minutes", "0.06", "--rate", "200"])
-    else {
-        return;
-    };
+    let options = ["--scale", "--size", "2MB", "--minutes", "0.06", "--rate", "200", "--settle"];
+    let Some(output) = quick(&options) else { return };
+    assert!(output.contains("| compaction of the fill | s until the members"), "{output}");
     assert!(value(&output, "whole run | watch events verified") > 0.0, "{output}");
     assert!(value(&output, "new member | s until it serves and votes") > 0.0, "{output}");
 }
