@@ -15,7 +15,7 @@ use slog::Logger;
 use tokio::{
     sync::watch,
     task::yield_now,
-    time::{Instant, sleep_until},
+    time::{Instant, sleep, sleep_until},
 };
 use tokio_util::sync::CancellationToken;
 
@@ -43,6 +43,10 @@ use crate::{
 /// Maximum number of events handled before their effects are carried out: enough to share one entry
 /// and one fsync, few enough not to delay a heartbeat.
 const MAX_RUN: usize = 4096;
+
+/// Time before raft learns that a receiver had no room for a snapshot, and so tries again. Only an
+/// operator can help, and each attempt sends many megabytes before its answer.
+const NO_ROOM_PAUSE: Duration = Duration::from_secs(30);
 
 /// Time that a new commit index waits for an append message that takes it to the followers. Longer
 /// than a client takes to send its next write, and too short to matter to a watch on a follower.
@@ -241,16 +245,20 @@ impl SnapshotSender {
                 }
             };
             let success = outcome.is_ok();
+            let is_full = matches!(outcome, Err(SendError::NoRoom(_)));
             match outcome {
                 Ok(()) => {}
                 Err(SendError::Damaged(fatal)) => return handle.fail(fatal),
-                Err(SendError::Failed(why)) => slog::warn!(
+                Err(SendError::Failed(why) | SendError::NoRoom(why)) => slog::warn!(
                     logger,
                     "cannot send the snapshot of index {} to member {to}: {why}",
                     position.index
                 ),
             }
             drop(made);
+            if is_full {
+                sleep(NO_ROOM_PAUSE).await;
+            }
             report(success);
         });
     }

@@ -72,6 +72,8 @@ pub struct Transfer {
 pub enum SendError {
     /// The image on this member's disk is damaged.
     Damaged(Fatal),
+    /// The receiver's disk is too full for the image. Holds its answer.
+    NoRoom(String),
     /// Any other failure, in one line.
     Failed(String),
 }
@@ -103,7 +105,6 @@ async fn send_within(
     transfer: Transfer,
     progress_timeout: Duration,
 ) -> Result<(), SendError> {
-    let failed = |failure: CallError| SendError::Failed(failure.to_string());
     let offered = ask_kept(client, &transfer, progress_timeout).await.map_err(failed)?;
     let identity = transfer.identity;
     let url = transfer.url.clone();
@@ -137,10 +138,10 @@ async fn send_within(
         Ok(())
     };
     let result = tokio::select! {
-        done = exchange => done.map_err(|failure| failure.to_string()),
-        why = lapse.occurred() => Err(why),
+        done = exchange => done.map_err(failed),
+        why = lapse.occurred() => Err(SendError::Failed(why)),
         () = stalled(&steps, progress_timeout) => {
-            Err(format!("no progress for {progress_timeout:?}"))
+            Err(SendError::Failed(format!("no progress for {progress_timeout:?}")))
         }
     };
     // The request is over, so the reader finds its channel closed and ends, unless it waits for a
@@ -148,7 +149,18 @@ async fn send_within(
     // reason.
     match time::timeout(progress_timeout, reading).await {
         Ok(Ok(Err(unread))) => Err(unread),
-        _ => result.map_err(SendError::Failed),
+        _ => result,
+    }
+}
+
+/// Returns the error for a call that has failed.
+#[expect(clippy::needless_pass_by_value, reason = "it is the argument of `map_err`")]
+fn failed(failure: CallError) -> SendError {
+    match failure {
+        CallError::Refused { status, .. } if status == StatusCode::INSUFFICIENT_STORAGE => {
+            SendError::NoRoom(failure.to_string())
+        }
+        _ => SendError::Failed(failure.to_string()),
     }
 }
 

@@ -16,7 +16,7 @@ use super::*;
 use crate::{
     proto::{SnapshotFile, SnapshotHeader},
     storage::{
-        Batch, Engine as _, Family,
+        Batch, DiskSpace, Engine as _, Family,
         keys::STATE_FORMAT_VERSION,
         rocks::{Budget, Image, Kind, RocksEngine},
         sums,
@@ -176,15 +176,13 @@ async fn a_receiver_that_cannot_store_says_so() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_image_that_does_not_fit_the_disk_is_refused_before_its_first_file() {
-    let (_one, two) = pair();
-    let message = snapshot_message(1, 2).write_to_bytes().expect("encodes").into();
-    let files = vec![SnapshotFile { name: "000001.sst".to_owned(), size: 1 << 60 }];
-    let header = SnapshotHeader { version: 1, message, files }.encode_to_vec();
-    let length = u32::try_from(header.len()).expect("small").to_be_bytes();
-    let request = two.post("/raft/snapshot", 1).body([&length[..], &header].concat());
-    let answer = request.send().await.expect("an answer");
-    assert_eq!(answer.status(), StatusCode::INSUFFICIENT_STORAGE);
-    let why = answer.text().await.expect("a reason");
+    let (one, two) = pair();
+    let image = tempfile::tempdir().expect("a directory");
+    let disk = DiskSpace::of(two.snapshot_dir.path()).expect("a file system");
+    let sparse = fs::File::create(image.path().join("000001.sst")).expect("writable");
+    sparse.set_len(disk.total).expect("a hole takes no space");
+    let outcome = snapshot::send(&client(), transfer_of(&one, &two, image.path())).await;
+    let Err(SendError::NoRoom(why)) = outcome else { panic!("{outcome:?}") };
     assert!(why.contains("make room there, or replace the member"), "{why}");
     assert!(is_empty(two.snapshot_dir.path()));
 }
