@@ -84,6 +84,17 @@ impl From<io::Error> for SendError {
     }
 }
 
+impl From<CallError> for SendError {
+    fn from(failure: CallError) -> Self {
+        match failure {
+            CallError::Refused { status, .. } if status == StatusCode::INSUFFICIENT_STORAGE => {
+                Self::NoRoom(failure.to_string())
+            }
+            _ => Self::Failed(failure.to_string()),
+        }
+    }
+}
+
 impl From<Fatal> for SendError {
     fn from(damage: Fatal) -> Self {
         Self::Damaged(damage)
@@ -105,14 +116,14 @@ async fn send_within(
     transfer: Transfer,
     progress_timeout: Duration,
 ) -> Result<(), SendError> {
-    let offered = ask_kept(client, &transfer, progress_timeout).await.map_err(failed)?;
+    let offered = ask_kept(client, &transfer, progress_timeout).await?;
     let identity = transfer.identity;
     let url = transfer.url.clone();
     let to = transfer.message.get_to();
     let planning = tokio::task::spawn_blocking(move || Plan::new(transfer, &offered));
     let plan = planning.await.map_err(io::Error::other)??;
     let path = if plan.kept.is_empty() { PATH } else { REST_PATH };
-    let (request, lapse) = client.lasting_stream(&url, path, &identity, to).map_err(failed)?;
+    let (request, lapse) = client.lasting_stream(&url, path, &identity, to)?;
     let (buffers, mut body) = mpsc::channel::<io::Result<Bytes>>(BUFFERS);
     let steps = Arc::new(AtomicU64::new(0));
     let progress = Arc::clone(&steps);
@@ -133,12 +144,12 @@ async fn send_within(
         let response = response.map_err(|error| client::call_error(&error))?;
         client::understood(&response)?;
         if response.status() != StatusCode::OK {
-            return Err(client::refusal(response, Some(identity.cluster_id)).await);
+            return Err(client::refusal(response, Some(identity.cluster_id)).await.into());
         }
         Ok(())
     };
     let result = tokio::select! {
-        done = exchange => done.map_err(failed),
+        done = exchange => done,
         why = lapse.occurred() => Err(SendError::Failed(why)),
         () = stalled(&steps, progress_timeout) => {
             Err(SendError::Failed(format!("no progress for {progress_timeout:?}")))
@@ -150,17 +161,6 @@ async fn send_within(
     match time::timeout(progress_timeout, reading).await {
         Ok(Ok(Err(unread))) => Err(unread),
         _ => result,
-    }
-}
-
-/// Returns the error for a call that has failed.
-#[expect(clippy::needless_pass_by_value, reason = "it is the argument of `map_err`")]
-fn failed(failure: CallError) -> SendError {
-    match failure {
-        CallError::Refused { status, .. } if status == StatusCode::INSUFFICIENT_STORAGE => {
-            SendError::NoRoom(failure.to_string())
-        }
-        _ => SendError::Failed(failure.to_string()),
     }
 }
 
