@@ -48,6 +48,10 @@ const LOOK_AFTER_BYTES: usize = 4 << 20;
 const RELOCATED_AT_ONCE: usize = 256 << 10;
 const RELOCATION_PAUSE: Duration = Duration::from_millis(5);
 
+/// Number of segments that are [counted](StateMachine::count_segments) in one step while there is
+/// nothing to apply. A write that arrives meanwhile waits for them, a few milliseconds.
+const SEGMENTS_AT_ONCE: u64 = 8;
+
 /// Time from which on applying a batch counts as slow, as in etcd.
 const SLOW_APPLY: Duration = Duration::from_millis(100);
 
@@ -130,17 +134,19 @@ impl ApplyThread {
         self.machine.flush()
     }
 
-    /// Returns the next task, or `None` if there will be none. Relocates or converts records while
-    /// it waits.
+    /// Returns the next task, or `None` if there will be none. Relocates, converts or counts records
+    /// while it waits.
     fn next_task(&mut self) -> Result<Option<ApplyTask>, Fatal> {
         loop {
-            if self.report_relocation() && !self.machine.is_converting() {
+            let is_relocated = self.report_relocation();
+            if is_relocated && !self.machine.is_converting() && !self.machine.is_counting() {
                 return Ok(self.tasks.recv().ok());
             }
             match self.tasks.recv_timeout(RELOCATION_PAUSE) {
                 Ok(task) => return Ok(Some(task)),
                 Err(RecvTimeoutError::Disconnected) => return Ok(None),
                 Err(RecvTimeoutError::Timeout) => {
+                    self.machine.count_segments(SEGMENTS_AT_ONCE)?;
                     if !self.machine.relocate(RELOCATED_AT_ONCE)? {
                         self.machine.convert(RELOCATED_AT_ONCE)?;
                     }

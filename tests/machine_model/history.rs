@@ -38,6 +38,10 @@ use super::{
 /// of the records are that large. The reference member never does so.
 const POINT_FROM: usize = 10;
 
+/// Number of segments that are counted after each batch. Each has a single key, and some remain
+/// uncounted.
+const SEGMENTS_PER_BATCH: u64 = 3;
+
 type Checked = Result<(), TestCaseError>;
 
 pub struct History<S: Store> {
@@ -66,7 +70,7 @@ impl<S: Store> History<S> {
     pub fn new(spoken: u32) -> Self {
         let store = S::new();
         Self {
-            machine: founded(store.engine()).pointing_from(POINT_FROM),
+            machine: founded(store.engine()).pointing_from(POINT_FROM).counting_in_segments_of(1),
             store: Some(store),
             hoarder: founded(&MemoryEngine::new()),
             model: Model::new(),
@@ -104,9 +108,10 @@ impl<S: Store> History<S> {
         Ok(())
     }
 
-    /// Completes a conversion that has begun, key by key.
+    /// Completes a conversion that has begun, key by key, and counts all segments.
     pub fn finish_conversion(&mut self) {
         while self.machine.convert(0).unwrap() {}
+        self.machine.count_segments(u64::MAX).unwrap();
     }
 
     fn store(&self) -> &S {
@@ -139,6 +144,7 @@ impl<S: Store> History<S> {
             self.answers.push(answers);
         }
         let batch = self.machine.apply(&self.log[first..]).unwrap();
+        self.machine.count_segments(SEGMENTS_PER_BATCH).unwrap();
         self.check_batch(first, &batch)?;
         self.check_changes(known, leases, &batch)?;
         let mut next = first;
@@ -191,7 +197,7 @@ impl<S: Store> History<S> {
         self.machine = founded(elsewhere.engine());
         let store = change(self.store.take().unwrap());
         let machine = StateMachine::open(store.engine().clone()).unwrap();
-        self.machine = machine.pointing_from(POINT_FROM);
+        self.machine = machine.pointing_from(POINT_FROM).counting_in_segments_of(1);
         self.store = Some(store);
         // Empties the reference member's caches, so that its writes read the key index.
         self.hoarder = StateMachine::open(self.hoarder.engine().clone()).unwrap();

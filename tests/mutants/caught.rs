@@ -140,7 +140,9 @@ impl Check {
                 Self::MachineModel
             }
             // The model switches to format 6 at any moment, and converts in the smallest steps.
-            Mutant::IndexSkipsKey | Mutant::TrustPartialIndex => Self::MachineModel,
+            Mutant::IndexSkipsKey | Mutant::TrustPartialIndex | Mutant::CountIgnoresRevision => {
+                Self::MachineModel
+            }
             // Leaders never propose such commands, but the state machine must still refuse them.
             Mutant::ExpireRenewed
             | Mutant::ExpireOfFormerLeader

@@ -215,6 +215,8 @@ mutants! {
     IndexSkipsKey,
     /// Readers use the key index before the conversion has ended.
     TrustPartialIndex,
+    /// A count at an old revision uses the newest count of a segment that has changed since.
+    CountIgnoresRevision,
     /// Garbage collection starts before the compaction is durable, so that a crash can bring back
     /// references to removed data.
     ForgetBeforeDurable,

@@ -24,6 +24,7 @@ use super::{
     store::{
         decode,
         large_values::{Pointer, ValueResolver},
+        range_counts::RangeCounts,
     },
     writes::{KeyState, Writes},
 };
@@ -75,9 +76,10 @@ pub(super) fn defer(
 }
 
 /// Builds the next batch of the deferred deletions of a store, with about as many keys as `limit`
-/// allows. Returns the batch and the state of the store after it.
+/// allows, and notes them in `counts`. Returns the batch and the state of the store after it.
 pub(super) fn step<R: Reader + Sync>(
     reader: &ValueResolver<R>,
+    counts: &RangeCounts,
     applied: AppliedState,
     limit: Size,
     notes_creation: bool,
@@ -105,7 +107,9 @@ pub(super) fn step<R: Reader + Sync>(
         }
     }
     let written = writes.finish();
-    let (mut batch, kept) = (written.batch, written.applied.kept);
+    counts.note(&written.existence);
+    let mut batch = written.batch;
+    let kept = written.applied.kept;
     let applied = if deletions.left.is_empty() {
         batch.delete(Family::Meta, keys::DELETIONS);
         AppliedState { revision: deletions.revision, deleting: false, kept, ..applied }

@@ -175,7 +175,7 @@ pub(super) fn stream<R: Reader>(
     })?;
     if let (Some(Ended::AtLimit), Keys::Range(range)) = (ended, keys) {
         streamed.more = true;
-        let page = Page { revision: at.revision(moment.revision), range, last, passed };
+        let page = Page { revision: at.revision(), range, last, passed };
         streamed.count = counts.total(page, |range| at.count_in(range))?;
     }
     Ok(streamed)

@@ -1,6 +1,7 @@
 //! The state machine: applies committed log entries as one atomic batch.
 
 mod conversion;
+mod counting;
 mod deleting;
 mod relocation;
 mod step;
@@ -10,6 +11,7 @@ use std::sync::Arc;
 use prost::Message;
 use raft::eraftpb::Entry;
 
+use counting::Counting;
 use relocation::Relocation;
 use step::{Decoded, Step};
 
@@ -70,6 +72,7 @@ pub struct StateMachine<E> {
     /// Stored format version of the database, if it has one already.
     format: Option<u32>,
     relocation: Relocation,
+    counting: Counting,
     /// Maximum size of the deletions in one batch.
     at_once: Size,
 }
@@ -124,11 +127,23 @@ impl<E: Engine> StateMachine<E> {
         let auth = Arc::new(SharedAuth::new(Arc::new(Auth::load(&engine)?)));
         let store = RecordCache::new(engine);
         let relocation = Relocation::default();
+        let counting = Counting::default();
         let at_once = Size::OF_BATCH;
-        let mut machine =
-            Self { store, epoch, applied, members, alarms, auth, format, relocation, at_once };
+        let mut machine = Self {
+            store,
+            epoch,
+            applied,
+            members,
+            alarms,
+            auth,
+            format,
+            relocation,
+            counting,
+            at_once,
+        };
         machine.note_progress(&Progress::load(machine.engine())?);
         machine.finish_deletions()?;
+        machine.reset_counts();
         machine.note_compaction()?;
         Ok(machine)
     }
@@ -182,6 +197,7 @@ impl<E: Engine> StateMachine<E> {
         let Step { writes, position, members, alarms, auth, tokens, mark, version, .. } = step;
         let written = writes.finish();
         ahead.remember_unwritten(&written.batch);
+        self.range_counts().note(&written.existence);
         let is_cut = !written.deferred.is_empty();
         let (members, alarms) = (members.map(Arc::new), alarms.map(Arc::new));
         if !applied_entries.is_empty() {
@@ -268,6 +284,7 @@ impl<E: Engine> StateMachine<E> {
         }
         let point_from = self.point_from();
         self.relocation.note_written(batch.bytes());
+        self.counting.note_written(batch.ops.len());
         // 1. Open the seqlock, so that readers notice the write.
         if applied.deleting {
             self.epoch.begin_steps()

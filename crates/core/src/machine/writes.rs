@@ -19,7 +19,9 @@ use super::{
     compaction::{kept_after, kept_since},
     deletions::Size,
     range::SortWeight,
-    store::{at_revision, decode, encode, key_index, read_view::ReadView},
+    store::{
+        at_revision, decode, encode, key_index, range_counts::ExistenceChange, read_view::ReadView,
+    },
 };
 use crate::{
     error::Fatal,
@@ -59,6 +61,7 @@ pub(super) struct Writes<'a, R> {
     /// Changes of the current command.
     open: Vec<Change>,
     revisions: Vec<RevisionChanges>,
+    existence: Vec<ExistenceChange>,
     leases: Vec<LeaseChange>,
     /// Maximum bytes that ranges may delete in one command, if there is one.
     pub max_deleted_bytes: Option<usize>,
@@ -94,6 +97,8 @@ pub(super) struct Written {
     pub applied: AppliedState,
     /// Changes by revision, up to the first revision with deferred changes.
     pub revisions: Vec<RevisionChanges>,
+    /// All creations and deletions of keys that are in the batch.
+    pub existence: Vec<ExistenceChange>,
     pub leases: Vec<LeaseChange>,
     /// Deferred deletions, in the order of their changes.
     pub deferred: Vec<Deletion>,
@@ -159,6 +164,7 @@ impl<'a, R: Reader> Writes<'a, R> {
             sort_weight: SortWeight::Metadata,
             open: Vec::new(),
             revisions: Vec::new(),
+            existence: Vec::new(),
             leases: Vec::new(),
             max_deleted_bytes: None,
             deleted: Size::default(),
@@ -196,6 +202,7 @@ impl<'a, R: Reader> Writes<'a, R> {
         self.pending.absorb(written.batch);
         self.applied = written.applied;
         self.revisions.extend(written.revisions);
+        self.existence.extend(written.existence);
         self.leases.extend(written.leases);
         self.deferred.extend(written.deferred);
         self.deleted.add_all(written.deleted);
@@ -208,6 +215,7 @@ impl<'a, R: Reader> Writes<'a, R> {
             batch: self.pending.into_batch(),
             applied: self.applied,
             revisions: self.revisions,
+            existence: self.existence,
             leases: self.leases,
             deferred: self.deferred,
             deleted: self.deleted,
@@ -520,6 +528,10 @@ impl<'a, R: Reader> Writes<'a, R> {
         let last = before.last_change();
         let Tombstone { revision, sub, changes, .. } = after.last_change();
         let compacted = self.compacted();
+        let exists = after.record().is_some();
+        if exists != before.record().is_some() {
+            self.existence.push(ExistenceChange { key: key.clone(), revision, exists });
+        }
         // 1. Decide whether to reference the previous value or to copy it.
         let is_kept = last.revision >= compacted || mutant!(LeaveToForgotten);
         let is_apart = self.leave_apart && before.record().is_some() && is_kept;

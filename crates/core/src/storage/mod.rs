@@ -154,6 +154,22 @@ pub enum Values {
     Left,
 }
 
+/// The part of a count that needs no read.
+#[derive(Debug, Default)]
+pub struct KnownCount {
+    /// Number of keys in the range outside of `gaps`.
+    pub keys: u64,
+    /// Parts of the range that remain to be counted.
+    pub gaps: Vec<KeyBounds>,
+}
+
+impl KnownCount {
+    /// Returns the count of a range of which nothing is known.
+    pub fn nothing_of(range: KeyBounds) -> Self {
+        Self { keys: 0, gaps: vec![range] }
+    }
+}
+
 /// Converts a range to its first key and its exclusive end, which is `None` if the range is open
 /// above.
 pub fn half_open((lower, upper): KeyBounds) -> (Bytes, Option<Bytes>) {
@@ -293,6 +309,12 @@ pub trait Reader {
     /// # Errors
     /// When the disk refuses the read.
     fn count(&self, family: Family, range: KeyBounds) -> Result<u64, Fatal>;
+
+    /// Returns how many keys of a range of `current` are known to exist at a revision without
+    /// reading them. The revision must not be after that of this reader.
+    fn known_count(&self, range: KeyBounds, _revision: u64) -> KnownCount {
+        KnownCount::nothing_of(range)
+    }
 
     /// Returns whether the family `deleted` has a stored row for every key of `current`.
     fn has_key_index(&self) -> bool {

@@ -4,7 +4,9 @@ use std::{cmp::Ordering, collections::BTreeMap, iter, iter::Peekable, ops::Bound
 
 use bytes::Bytes;
 
-use super::{Batch, BatchOp, Family, KeyBounds, Pair, Reader, Show, Values, half_open, show_all};
+use super::{
+    Batch, BatchOp, Family, KeyBounds, KnownCount, Pair, Reader, Show, Values, half_open, show_all,
+};
 use crate::error::Fatal;
 
 /// Uncommitted batch over a reader. Reads return what the reader will return once the batch is
@@ -183,6 +185,14 @@ impl<R: Reader> Reader for Pending<'_, R> {
                 .try_fold(0, |count, pair| pair.map(|_| count + 1))
         } else {
             self.base.count(family, range)
+        }
+    }
+
+    fn known_count(&self, range: KeyBounds, revision: u64) -> KnownCount {
+        if self.overlays.contains_key(&Family::Current) {
+            KnownCount::nothing_of(range)
+        } else {
+            self.base.known_count(range, revision)
         }
     }
 

@@ -51,6 +51,7 @@ pub fn open_state(id: u64, state: &MemoryEngine) -> StateMachine<MemoryEngine> {
     machine
         .pointing_from(POINT_FROM[id as usize % POINT_FROM.len()])
         .deleting_at_once(DELETED_AT_ONCE[id as usize % DELETED_AT_ONCE.len()])
+        .counting_in_segments_of(2)
 }
 
 /// Compares this member's state with other members' at the same log position: the state hash, the
@@ -73,7 +74,7 @@ pub fn check_state(sim: &mut Sim, id: u64, machine: &StateMachine<MemoryEngine>)
     sim.tally.add("pasts compared", 1);
 }
 
-/// Returns all keys at a revision; 0 means the newest.
+/// Returns all keys at a revision; 0 means the newest. Checks that a count agrees with them.
 fn keys_of(view: &View<MemoryEngine>, revision: u64) -> RangeResponse {
     let everything = RangeRequest {
         key: bytes::Bytes::from_static(b"\0"),
@@ -81,8 +82,14 @@ fn keys_of(view: &View<MemoryEngine>, revision: u64) -> RangeResponse {
         revision: revision.cast_signed(),
         ..RangeRequest::default()
     };
-    let found = view.range(&everything, u64::MAX).unwrap_or_else(|e| panic!("{e}"));
-    found.unwrap_or_else(|why| panic!("the keys at {revision}: {why:?}"))
+    let read = |count_only| {
+        let request = RangeRequest { count_only, ..everything.clone() };
+        let found = view.range(&request, u64::MAX).unwrap_or_else(|e| panic!("{e}"));
+        found.unwrap_or_else(|why| panic!("the keys at {revision}: {why:?}"))
+    };
+    let found = read(false);
+    assert_eq!(read(true).count, found.count, "the count at {revision}");
+    found
 }
 
 fn check_keys(sim: &Sim, id: u64, revision: u64, found: &[KeyValue]) {
@@ -241,6 +248,7 @@ impl Node {
             }
             process.machine.relocate(RELOCATED_AT_ONCE)?;
             process.machine.convert(0)?;
+            process.machine.count_segments(1)?;
             if sim.dice.permille(60) {
                 process.machine.engine().forget();
             }

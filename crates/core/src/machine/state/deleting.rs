@@ -33,8 +33,13 @@ impl<E: Engine> StateMachine<E> {
         mut applied: AppliedState,
     ) -> Result<AppliedState, Fatal> {
         while applied.deleting {
-            let (batch, after) =
-                deletions::step(self.store.whole(), applied, self.at_once, self.writes_index())?;
+            let (batch, after) = deletions::step(
+                self.store.whole(),
+                self.range_counts(),
+                applied,
+                self.at_once,
+                self.writes_index(),
+            )?;
             self.store.write(batch, None, false)?;
             applied = after;
         }

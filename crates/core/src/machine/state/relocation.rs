@@ -96,12 +96,14 @@ impl<E: Engine> StateMachine<E> {
     }
 
     /// Like [`StateMachine::relocate`], with an amount that keeps up with the bytes written. Also
-    /// takes a small step of a [conversion](StateMachine::convert). Call it between batches.
+    /// takes small steps of a [conversion](StateMachine::convert) and of the
+    /// [counting](StateMachine::count_segments). Call it between batches.
     ///
     /// # Errors
     /// As [`StateMachine::apply`].
     pub fn relocate_for_written(&mut self) -> Result<(), Fatal> {
         self.convert(CONVERTED_PER_BATCH)?;
+        self.count_for_written()?;
         if self.is_relocated() {
             self.relocation.written = 0;
         } else if self.relocation.written >= STEP_BYTES {

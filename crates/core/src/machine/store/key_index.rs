@@ -34,11 +34,14 @@ use super::{
     decode,
     large_values::{ValueResolver, without_value},
     metadata_cache::around_value,
+    range_counts::RangeCounts,
 };
 use crate::{
     error::Fatal,
     proto::{KeyRecord, Tombstone},
-    storage::{Batch, BatchOp, Engine, Family, KeyBounds, Pair, Reader, Show, Values, keys},
+    storage::{
+        Batch, BatchOp, Engine, Family, KeyBounds, KnownCount, Pair, Reader, Show, Values, keys,
+    },
 };
 
 /// First bytes of an index row, which no record and no tombstone begins with. They make it a
@@ -155,12 +158,18 @@ pub(in crate::machine) struct IndexedReader<R> {
     pub whole: ValueResolver<R>,
     /// Whether the index is complete. Clones share the flag, which is never cleared.
     is_complete: Arc<AtomicBool>,
+    /// Numbers of keys in segments of the index. Clones and snapshots share them.
+    pub range_counts: Arc<RangeCounts>,
 }
 
 impl<R> IndexedReader<R> {
     /// Creates a reader that does not use the index yet.
     pub fn new(reader: R) -> Self {
-        Self { whole: ValueResolver(reader), is_complete: Arc::default() }
+        Self {
+            whole: ValueResolver(reader),
+            is_complete: Arc::default(),
+            range_counts: Arc::default(),
+        }
     }
 
     /// Lets this reader and its clones use the index. The last step must be written.
@@ -182,7 +191,8 @@ impl<E: Engine> IndexedReader<E> {
     pub fn freeze(&self) -> IndexedReader<E::Frozen<'_>> {
         // The flag is read first: a snapshot from before the last step must not use the index.
         let is_complete = Arc::new(AtomicBool::new(self.is_complete()));
-        IndexedReader { whole: ValueResolver(self.whole.0.freeze()), is_complete }
+        let range_counts = Arc::clone(&self.range_counts);
+        IndexedReader { whole: ValueResolver(self.whole.0.freeze()), is_complete, range_counts }
     }
 
     /// Like [`Reader::get_stored`], for ascending keys of `current`.
@@ -272,6 +282,10 @@ impl<R: Reader + Sync> Reader for IndexedReader<R> {
             ControlFlow::Continue(())
         })?;
         Ok(count)
+    }
+
+    fn known_count(&self, range: KeyBounds, revision: u64) -> KnownCount {
+        self.range_counts.known(range, revision)
     }
 
     fn has_key_index(&self) -> bool {

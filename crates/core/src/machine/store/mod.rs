@@ -14,5 +14,6 @@ pub mod kv_ref;
 pub mod large_values;
 pub mod metadata_cache;
 pub mod page_counts;
+pub mod range_counts;
 pub mod read_view;
 pub mod seqlock;

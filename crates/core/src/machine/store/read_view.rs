@@ -18,7 +18,7 @@ use crate::{
     error::Fatal,
     machine::stop::Stopped,
     proto::{AppliedState, KeyRange, KeyRecord, Refused},
-    storage::{Family, KeyBounds, Reader, Values},
+    storage::{Family, KeyBounds, KnownCount, Reader, Values},
 };
 
 /// The keys that a request selects.
@@ -92,13 +92,19 @@ impl<'a, R: Reader> ReadView<'a, R> {
     /// Returns the keys at the revision of the store.
     pub fn newest(&self) -> RevisionReader<'a, R> {
         let past = self.is_deleting.then_some(self.revision);
-        RevisionReader { reader: self.reader, past, values: Values::Read }
+        RevisionReader {
+            reader: self.reader,
+            store_revision: self.revision,
+            past,
+            values: Values::Read,
+        }
     }
 }
 
 /// The keys at one revision.
 pub(in crate::machine) struct RevisionReader<'a, R> {
     reader: &'a R,
+    store_revision: u64,
     /// The revision, if it differs from that of the newest records.
     past: Option<u64>,
     /// Whether [`RevisionReader::visit`] reads values before it knows that they are wanted.
@@ -271,9 +277,9 @@ impl<'a, R: Reader> RevisionReader<'a, R> {
         last.at(self.reader, key, revision)
     }
 
-    /// Returns the revision of these keys, given the revision of the store.
-    pub fn revision(&self, newest: u64) -> u64 {
-        self.past.unwrap_or(newest)
+    /// Returns the revision of these keys.
+    pub fn revision(&self) -> u64 {
+        self.past.unwrap_or(self.store_revision)
     }
 
     fn records_in(&self, range: KeyBounds) -> Records<'a> {
@@ -289,9 +295,13 @@ impl<'a, R: Reader> RevisionReader<'a, R> {
 
     /// Returns the number of keys in a range that existed.
     pub fn count_in(&self, range: KeyBounds) -> Result<u64, Fatal> {
-        match self.past {
-            Some(revision) => keys_at_revision::count(self.reader, range, revision),
-            None => self.reader.count(Family::Current, range),
+        let KnownCount { mut keys, gaps } = self.reader.known_count(range, self.revision());
+        for gap in gaps {
+            keys += match self.past {
+                Some(revision) => keys_at_revision::count(self.reader, gap, revision)?,
+                None => self.reader.count(Family::Current, gap)?,
+            };
         }
+        Ok(keys)
     }
 }

@@ -174,6 +174,36 @@ fn counts_and_lists_of_keys_read_no_values_after_a_start() {
 }
 
 #[test]
+fn a_count_walks_only_the_ends_of_its_range() {
+    const KEYS: u32 = 30_000;
+    let dir = TempDir::new().unwrap();
+    let mut machine = machine(&dir);
+    for first in (0..KEYS).step_by(500) {
+        apply(&mut machine, (first..first + 500).map(|number| put(&key(number), b"")).collect());
+        machine.relocate_for_written().unwrap();
+    }
+    let check = |machine: &StateMachine<RocksEngine>| {
+        let page = RangeRequest { key: key(100), limit: 10, ..all() };
+        let count = RangeRequest { count_only: true, ..page.clone() };
+        for request in [page, count] {
+            let (response, effort) = read(&machine.view(), &request);
+            assert_eq!(response.head.count, i64::from(KEYS - 100));
+            assert!(effort.steps <= 4 * 1_024, "{effort:?}");
+        }
+        let request = Some(Request::RequestRange(RangeRequest { count_only: true, ..all() }));
+        let txn = TxnRequest { success: vec![RequestOp { request }], ..TxnRequest::default() };
+        let effort = effort_of(|| drop(machine.view().txn(&txn, u64::MAX).unwrap().unwrap()));
+        assert!(effort.steps <= 4 * 1_024, "in a transaction: {effort:?}");
+    };
+    check(&machine);
+
+    let mut machine = restarted(&machine);
+    assert!(machine.is_counting());
+    machine.count_segments(u64::MAX).unwrap();
+    check(&machine);
+}
+
+#[test]
 fn the_count_of_a_first_page_reads_no_values_whatever_has_changed_since() {
     with_leased_values(|machine, bytes| {
         let past = machine.revision().cast_signed();
