@@ -13,10 +13,6 @@ use crate::{
     storage::Engine,
 };
 
-/// Bytes of records copied for each byte written. This is more than new writes can add as pointers
-/// meanwhile, so that the copying comes to an end.
-const RELOCATED_FOR_WRITTEN: usize = 2;
-
 /// Bytes written until the next copying, and the maximum bytes copied at once: those are in memory
 /// together.
 const STEP_BYTES: usize = 64 << 10;
@@ -33,7 +29,9 @@ pub(super) struct Relocation {
     point_from: usize,
     /// No pointer refers to a change before this revision.
     from: u64,
-    /// Bytes written for which no records were copied yet.
+    /// Bytes of batches for which no records were copied yet. As many bytes are copied. A batch has
+    /// each large record twice, so that is more than new writes add as pointers, and the copying
+    /// comes to an end. More would slow down a member that catches up.
     written: usize,
     /// Bytes copied since the floor of the storage engine was last advanced.
     untold: usize,
@@ -107,9 +105,9 @@ impl<E: Engine> StateMachine<E> {
         if self.is_relocated() {
             self.relocation.written = 0;
         } else if self.relocation.written >= STEP_BYTES {
-            let written = self.relocation.written.min(MOST_BYTES / RELOCATED_FOR_WRITTEN);
+            let written = self.relocation.written.min(MOST_BYTES);
             self.relocation.written -= written;
-            self.relocate(written * RELOCATED_FOR_WRITTEN)?;
+            self.relocate(written)?;
         }
         Ok(())
     }
