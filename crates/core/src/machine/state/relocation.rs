@@ -29,9 +29,9 @@ pub(super) struct Relocation {
     point_from: usize,
     /// No pointer refers to a change before this revision.
     from: u64,
-    /// Bytes of batches for which no records were copied yet. As many bytes are copied. A batch has
-    /// each large record twice, so that is more than new writes add as pointers, and the copying
-    /// comes to an end. More would slow down a member that catches up.
+    /// Bytes of batches for which no records were copied yet. As many bytes are copied: more would
+    /// slow down a member that catches up. A batch has each large record twice, and copying one
+    /// costs its size and less than that for its note. So the copying gains on the writes.
     written: usize,
     /// Bytes copied since the floor of the storage engine was last advanced.
     untold: usize,

@@ -260,6 +260,8 @@ impl<E> Prefetched<'_, E> {
     }
 }
 
+/// Leaves out [`Reader::known_count`]: what the log decides must not depend on a member's range
+/// counts.
 impl<E: Engine> Reader for Prefetched<'_, E> {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, Fatal> {
         let known = if family == Family::Current { self.record(key) } else { None };

@@ -41,6 +41,7 @@ const NOTES_AT_ONCE: usize = 64;
 /// Cost of processing a note, counted as bytes copied. It is less than the size of the
 /// record that was written together with the entry.
 const NOTE_BYTES: usize = 2 << 10;
+const _: () = assert!(NOTE_BYTES < POINTED_BYTES, "the relocation would fall behind the writes");
 
 /// Maximum bytes of a pointer: its first byte, the length of the record, and six numbers with their
 /// tags.

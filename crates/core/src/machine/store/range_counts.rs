@@ -32,7 +32,7 @@ use crate::{
 };
 
 /// Number of keys that are split off as a new segment. A count walks up to twice as many at each
-/// end of its range.
+/// end of its range, and the tombstones between them.
 pub(in crate::machine) const SEGMENT_KEYS: u64 = 1_024;
 
 /// Maximum number of rows that a split reads for each key that it wants. The others are tombstones,
