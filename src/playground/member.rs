@@ -9,6 +9,11 @@ use std::{
     process::{Child, Command, Stdio},
 };
 
+use rustix::{
+    io::retry_on_intr,
+    process::{Pid, WaitId, WaitIdOptions, waitid},
+};
+
 use super::refused;
 use crate::error::Fatal;
 
@@ -85,9 +90,16 @@ impl Member {
         }
     }
 
+    /// Freezes or thaws the process. Waits until it is frozen: its other threads go on acknowledging
+    /// writes until the one that takes the signal has had a processor.
     pub fn set_frozen(&mut self, is_frozen: bool) {
         self.signal(if is_frozen { libc::SIGSTOP } else { libc::SIGCONT });
         self.is_frozen = is_frozen;
+        if let Some(child) = self.child.as_ref().filter(|_| is_frozen) {
+            // Leaves the status of a process that has ended for `take_exit`.
+            let options = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+            let _has_ended = retry_on_intr(|| waitid(WaitId::Pid(Pid::from_child(child)), options));
+        }
     }
 
     /// Kills the process if there is one, and removes its pid file.
@@ -131,4 +143,24 @@ fn end_with_this_thread(command: &mut Command) {
     };
     // SAFETY: between fork and exec, the closure makes only system calls and allocates nothing.
     unsafe { command.pre_exec(prepare) };
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_member_has_stopped_when_freezing_it_returns() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut member = Member::new(dir.path(), 1, [0, 0]);
+        let mut command = Command::new("sh");
+        command.args(["-c", "exec sleep 600"]);
+        member.spawn(command).unwrap();
+        let status = format!("/proc/{}/status", member.pid().unwrap());
+        for _ in 0..100 {
+            member.set_frozen(true);
+            assert!(fs::read_to_string(&status).unwrap().contains("T (stopped)"));
+            member.set_frozen(false);
+        }
+    }
 }
