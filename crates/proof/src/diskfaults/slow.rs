@@ -89,6 +89,9 @@ pub(super) async fn reads(bench: &mut Bench<'_>) -> Result<()> {
     let find = |which, key: &String| (Method::GET, key.clone(), String::new(), value(which, key));
     let write = |which, key: &String| (Method::PUT, key.clone(), value(which, key), String::new());
     together(&client, disk, keys.iter().map(|key| write("old", key))).await?;
+    // A member reads its key index when it starts. A write needs more than that only if the value
+    // that it replaces is no longer in the history.
+    group.compact().await?;
     // A graceful stop flushes everything to SST files, so that the next start replays nothing.
     group.member_mut(1)?.stop(END_LIMIT).await?;
     group.start_all().await?;
