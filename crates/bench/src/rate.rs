@@ -49,8 +49,9 @@ pub struct Pace {
 pub struct Turn {
     /// Number of turns before this one, if the run has a total or a rate.
     pub number: u64,
-    /// Time at which the request was due. Latencies count from here. Otherwise a server that stalls
-    /// would receive fewer requests and look better than it is (coordinated omission).
+    /// Time at which the request was due, or at which its client woke up for it. Latencies count
+    /// from here. Otherwise a server that stalls would receive fewer requests and look better than it
+    /// is (coordinated omission).
     due: Instant,
 }
 
@@ -80,10 +81,12 @@ impl Pace {
         if self.end().is_some_and(|end| due >= end) {
             return None;
         }
-        if self.interval.is_some() {
-            sleep_until(due.into()).await;
+        if self.interval.is_none() || due <= Instant::now() {
+            return Some(Turn { number, due });
         }
-        Some(Turn { number, due })
+        // Tokio's timer rounds up to whole milliseconds, which is no latency of the server.
+        sleep_until(due.into()).await;
+        Some(Turn { number, due: Instant::now() })
     }
 
     /// Ends a turn. Records its outcome if it lies in the measured time, and pauses if the
@@ -171,11 +174,19 @@ mod tests {
     async fn latency_counts_from_when_a_request_was_due() {
         let pace = Pace::start(Length::Total(100), Some(1_000));
         let first = pace.turn().await.expect("a turn");
+        // A slow server keeps the client from sending the second request.
+        std::thread::sleep(Duration::from_millis(6));
         let second = pace.turn().await.expect("a turn");
         assert_eq!(second.due - first.due, Duration::from_millis(1));
-        // The second request waits for a slow server.
-        std::thread::sleep(Duration::from_millis(5));
         assert!(pace.latency(second) >= Some(Duration::from_millis(5)));
+    }
+
+    #[tokio::test]
+    async fn latency_leaves_out_the_lateness_of_the_timer() {
+        let pace = Pace::start(Length::Total(2), Some(1));
+        let first = pace.turn().await.expect("a turn");
+        let second = pace.turn().await.expect("a turn");
+        assert!(second.due - first.due > Duration::from_secs(1));
     }
 
     #[tokio::test]
