@@ -247,10 +247,10 @@ impl Cluster {
         Err(Stop::Failed(format!("waited {LIMIT:?} for {what}{}", logs.concat())))
     }
 
-    /// Checks that no member has ended by itself.
+    /// Checks that no member has ended by itself, or has exceeded its memory budget.
     ///
     /// # Errors
-    /// With the ending of such a member, and the end of its log.
+    /// With the ending of such a member and the end of its log, or with its memory.
     pub fn check(&self) -> Result<()> {
         for member in &self.members {
             let Some(ending) = member.process.as_ref().and_then(Process::ending) else { continue };
@@ -260,6 +260,21 @@ impl Cluster {
             }
             let log = self.log_tail(member);
             return Err(Stop::Failed(format!("member {} ended with {ending}{log}", member.id)));
+        }
+        self.members.iter().try_for_each(|member| self.check_budget(member))
+    }
+
+    /// Checks that a member's resident memory has never been above its `--memory`.
+    fn check_budget(&self, member: &Member) -> Result<()> {
+        let Some((budget, process)) = self.budget(member).zip(member.process.as_ref()) else {
+            return Ok(());
+        };
+        // A member that has just ended has no memory; the next check finds its end.
+        let peak = usage::memory(process.id(), "VmHWM").unwrap_or(0);
+        if peak > budget {
+            let (id, peak, budget) = (member.id, peak >> 20, budget >> 20);
+            let why = format!("member {id} took {peak} MiB of memory, of a budget of {budget}");
+            return Err(Stop::Failed(why));
         }
         Ok(())
     }

@@ -113,7 +113,8 @@ pub struct Options {
     pub quick: bool,
 
     /// Memory of each member: the limit of its cgroup, or metastore's budget where no cgroup can be
-    /// made. The row big and --sizes ignore it [default: no limit, or 2GiB with --scale].
+    /// made. A member that exceeds its budget fails the row [default: no limit; 512MiB in the second
+    /// half of the row big; 2GiB with --scale].
     #[arg(long, value_name = "SIZE", value_parser = parse_size, conflicts_with_all = ["tls", "users"])]
     pub memory: Option<u64>,
 

@@ -2,7 +2,6 @@
 //! member that catches up affects the others.
 
 use std::{
-    path::Path,
     thread,
     time::{Duration, Instant},
 };
@@ -10,8 +9,8 @@ use std::{
 use metastore_bench::{Options, Workload};
 
 use super::{
-    MEMBERS, Result, Stop,
-    cluster::{Cluster, Store, until_it_answers},
+    Result, Stop,
+    cluster::{Cluster, Setup, Store, until_it_answers},
     rows::{BUSY, KEY_SPACE, fill, options, run},
     table::{Quantity, Table, median, mib},
 };
@@ -67,18 +66,23 @@ pub const NAMES: [&str; 4] = [MEMORY, START, MOST, MISSED];
 /// # Errors
 /// When the store cannot be run.
 pub fn measure(comparison: &super::Options, store: Store, table: &mut Table) -> Result<()> {
-    let program = comparison.program(store);
+    let start = || comparison.start(store, Setup::default());
     if [MEMORY, START, MOST].iter().any(|name| comparison.selects(name)) {
-        more_keys(store, program, comparison.measured(), table)?;
+        more_keys(store, start, comparison.measured(), table)?;
     }
     if comparison.selects(MISSED) {
-        (0..CATCH_UPS).try_for_each(|_| catch_up(store, program, table))?;
+        (0..CATCH_UPS).try_for_each(|_| catch_up(store, start()?, table))?;
     }
     Ok(())
 }
 
-fn more_keys(store: Store, program: &Path, measured: Duration, table: &mut Table) -> Result<()> {
-    let mut cluster = Cluster::start(store, program, MEMBERS)?;
+fn more_keys(
+    store: Store,
+    start_cluster: impl Fn() -> Result<Cluster>,
+    measured: Duration,
+    table: &mut Table,
+) -> Result<()> {
+    let mut cluster = start_cluster()?;
     fill(&cluster, MANY_KEYS)?;
     table.add_value(store, MEMORY, Quantity::Mib, mib(cluster.memory("VmRSS")?));
     cluster.stop_all()?;
@@ -86,7 +90,7 @@ fn more_keys(store: Store, program: &Path, measured: Duration, table: &mut Table
     table.add_value(store, START, Quantity::Ms, start.as_secs_f64() * 1e3);
     eprintln!("  with 1,000,000 keys a start took {start:?}");
     fill(&cluster, MOST_KEYS)?;
-    let few_keys = Cluster::start(store, program, MEMBERS)?;
+    let few_keys = start_cluster()?;
     fill(&few_keys, KEY_SPACE)?;
     let (mut most, mut few) = (0.0, 0.0);
     for turn in 1..=TURNS {
@@ -100,13 +104,13 @@ fn more_keys(store: Store, program: &Path, measured: Duration, table: &mut Table
     }
     table.add_value(store, MOST, Quantity::PerSecond, most);
     table.add_value(store, MOST, Quantity::PercentOfFew, 100.0 * most / few);
-    Ok(())
+    few_keys.check()?;
+    cluster.check()
 }
 
 /// Measures how a returning member affects the write latency of the others, and how fast it catches
 /// up.
-fn catch_up(store: Store, program: &Path, table: &mut Table) -> Result<()> {
-    let mut cluster = Cluster::start(store, program, MEMBERS)?;
+fn catch_up(store: Store, mut cluster: Cluster, table: &mut Table) -> Result<()> {
     fill(&cluster, KEY_SPACE)?;
     let away = cluster.after(cluster.leader()?);
     cluster.stop(away)?;
@@ -150,7 +154,7 @@ fn catch_up(store: Store, program: &Path, table: &mut Table) -> Result<()> {
     }
     eprintln!("  a member that missed 1 GiB was back after {took:?}");
     eprintln!("  p99 of puts in each second: {}; before: {}", all_ms(&meanwhile), all_ms(&before));
-    Ok(())
+    cluster.check()
 }
 
 /// Runs a write load and returns its 99th percentile latency, in milliseconds.

@@ -60,6 +60,19 @@ fn the_loads_run_with_a_limit_on_memory() {
 }
 
 #[test]
+fn a_member_beyond_its_budget_fails_the_check() {
+    let Some(program) = built_binary() else {
+        return skipped("make bench", "metastore is not built");
+    };
+    let mut cluster = Cluster::start(Store::Metastore, &program, 1).expect("a member starts");
+    cluster.check().expect("a member without a budget passes");
+    // The limit reaches the process only at its next start, so it stays alive.
+    cluster.limit_memory(Some(4 << 20));
+    let stop = cluster.check().expect_err("no member is that small").to_string();
+    assert!(stop.contains("MiB of memory, of a budget of"), "{stop}");
+}
+
+#[test]
 fn a_row_that_fails_loses_no_other() {
     let mut output = String::new();
     let options = parse("false", &["--only", "idle|failover"]);

@@ -20,7 +20,7 @@ use crate::compare::{
 const KEYS: u64 = 1_572_864;
 const VALUE_BYTES: usize = 2 << 10;
 
-/// Memory of the member in the second half.
+/// Memory of the member in the second half, unless `--memory` is given.
 const MEMORY_BYTES: u64 = 512 << 20;
 
 /// Number of keys in a page of Kubernetes.
@@ -51,14 +51,17 @@ pub(super) fn measure(trial: &mut Trial) -> Result<()> {
     // Pages that are cached already would not count towards the limit.
     cluster.stop_all()?;
     usage::evict(&cluster.data_dir(0))?;
-    cluster.limit_memory(Some(MEMORY_BYTES));
+    let memory = trial.options.memory.unwrap_or(MEMORY_BYTES);
+    let limit = format!("{} MiB", memory >> 20);
+    cluster.limit_memory(Some(memory));
     trial.table.note(cluster.describe_memory());
     let limited = cluster.start_all().and_then(|start| {
-        trial.record("512 MiB: start", "ms until it serves", ms(start));
-        loads(trial, &cluster, keys, "512 MiB")
+        trial.record(&format!("{limit}: start"), "ms until it serves", ms(start));
+        loads(trial, &cluster, keys, &limit)
     });
     if let Ok(limited) = limited {
-        trial.record("512 MiB: put, 256 clients", "of the rate without a limit", limited / free);
+        let name = format!("{limit}: put, 256 clients");
+        trial.record(&name, "of the rate without a limit", limited / free);
     }
 
     // The compaction is measured also if the limit has killed the member.
