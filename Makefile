@@ -1,8 +1,8 @@
 # `make help` lists the targets.
 
 # The dev profile is used for the build, the tests and the checks, so that RocksDB is compiled once.
-# PROFILE=release and PROFILE=pgo apply to run, cluster, build, bench and scale. PROFILE=pgo first
-# builds and runs the program to create a profile for profile-guided optimization (PGO).
+# PROFILE=release and PROFILE=pgo apply to run, cluster, build, bench, scale and abuse. PROFILE=pgo
+# first builds and runs the program to create a profile for profile-guided optimization (PGO).
 PROFILE ?= dev
 PROFILE_DIR := $(if $(filter dev test,$(PROFILE)),debug,$(PROFILE))
 TARGET_DIR := $(if $(CARGO_TARGET_DIR),$(CARGO_TARGET_DIR),target)
@@ -162,8 +162,8 @@ upgrade: build ## upgrade UPGRADES=n clusters under load (PREVIOUS=revision; SEE
 fixtures: deps ## write sample data in the current formats, which later versions must read
 	$(CARGO) test --test formats write_fixtures -- --ignored --exact
 
-abuse: build ## overload members with abusive clients for MINUTES=m (TIMING=1 also checks latency)
-	"$(PROOF)" abuse --minutes $(MINUTES) $(if $(TIMING),--timing)
+abuse: build ## overload members with abusive clients for MINUTES=m (TIMING=1 also checks latency; ARGS="--memory-mib 256")
+	"$(PROOF)" abuse --minutes $(MINUTES) $(if $(TIMING),--timing) $(ARGS)
 
 fuzz: $(if $(GUIDED),deps,build) ## fuzz all decoders and APIs with INPUTS=n each (TARGETS="frames http"; SEED=x; GUIDED=1: coverage-guided)
 ifdef GUIDED

@@ -157,14 +157,28 @@ const BIG_VALUE_BYTES: usize = 1 << 20;
 const VALUE_BYTES: usize = 128;
 
 impl Options {
-    fn size(&self) -> Size {
-        Size {
-            watchers: self.watchers,
+    /// Returns the amounts for one kind of abuse.
+    ///
+    /// A member admits three connections for each MiB of its budget, and beyond that closes idle
+    /// ones, also those whose answers are to be judged. So idle watchers, which must all be told of a
+    /// write, and all kinds together take no more connections than the members admit.
+    fn size(&self, kind: Kind) -> Size {
+        let full = Size {
+            watchers: self.watchers.min(12 * self.memory_mib),
             slow: self.slow,
             drops: self.drops,
             proposals: self.proposals,
             unread: self.unread,
             big_bytes: self.big_mib << 20,
+        };
+        if kind != Kind::Together {
+            return full;
+        }
+        Size {
+            watchers: full.watchers.min(5 * self.memory_mib),
+            slow: full.slow.min(self.memory_mib / 2),
+            proposals: full.proposals.min(3 * self.memory_mib),
+            ..full
         }
     }
 
@@ -189,26 +203,10 @@ impl Options {
     /// others.
     fn require(&self, figures: &Figures, rounds: u64) {
         figures.require("abuses", rounds * self.kinds().len() as u64);
-        for (name, least) in [
-            ("idle watchers", self.watchers),
-            ("watchers told", self.watchers),
-            ("slow connections", self.slow),
-            ("slow connections cut", self.slow),
-            ("huge bodies refused unread", 8),
-            ("endless bodies refused", 8),
-            ("huge messages refused", 8),
-            ("gzip bombs refused", 8),
-            ("bodies at the limit", 300),
-            ("of these refused with 429", 1),
-            ("clients that never read", 7 * self.unread),
-            ("connections dropped", self.drops),
-            ("proposals in excess", self.proposals),
-            ("acknowledged in excess checked", 100),
-            ("looks at memory and files", 3),
-            ("recoveries", 1),
-        ] {
+        let [alone, together] = [Kind::Watchers, Kind::Together].map(|kind| self.size(kind));
+        for ((name, alone), (_, together)) in alone.targets().into_iter().zip(together.targets()) {
             let once = self.brief && name.starts_with("slow connections");
-            figures.require(name, rounds * if once { least } else { 2 * least });
+            figures.require(name, rounds * if once { together } else { alone + together });
         }
         figures.require("requests of strangers", rounds * strangers::CALLS);
         figures.require("well-behaved questions answered", 100);
@@ -273,7 +271,7 @@ struct Run<'a> {
     group: &'a mut Group,
     abusers: &'a Abusers,
     figures: &'a Arc<Figures>,
-    timing: bool,
+    options: &'a Options,
     window: Duration,
     scene: Scene,
     watch: Watch,
@@ -290,7 +288,7 @@ impl<'a> Run<'a> {
         group: &'a mut Group,
         abusers: &'a Abusers,
         figures: &'a Arc<Figures>,
-        options: &Options,
+        options: &'a Options,
         window: Duration,
     ) -> Result<Self> {
         group.start_all().await?;
@@ -306,7 +304,7 @@ impl<'a> Run<'a> {
         let scene = Scene {
             sites: Arc::new(sites.collect()),
             figures: Arc::clone(figures),
-            size: options.size(),
+            size: options.size(Kind::Together),
             stop: CancellationToken::new(),
         };
         fill(&scene).await?;
@@ -326,13 +324,12 @@ impl<'a> Run<'a> {
         bystander.measure(window).await?;
         let watch = Watch::start(group, options.memory_mib);
         let lead = (leader, term(group, leader).await?);
-        let timing = options.timing;
         let alone = Fared::default();
         Ok(Self {
             group,
             abusers,
             figures,
-            timing,
+            options,
             window,
             scene,
             watch,
@@ -361,7 +358,7 @@ impl<'a> Run<'a> {
         self.judge(Kind::Watchers, "alone", self.alone);
         let (before, _) = (self.watch.now(), self.watch.peak("alone", self.figures));
         let kinds = if kind == Kind::Together { SINGLE.to_vec() } else { vec![kind] };
-        let scene = self.scene.again();
+        let scene = self.scene.again(self.options.size(kind));
         let handle = self.abusers.handle();
         let handle = handle.ok_or_else(|| Failure::failed("there are no abusers"))?;
         let (mut tasks, mut begun) = (Vec::new(), Vec::new());
@@ -421,7 +418,7 @@ impl<'a> Run<'a> {
         if fared.answered * 100 < fared.asked * kind.least_answered() {
             self.figures.violation(format!("{what}: the well-behaved client fared ill: {fared:?}"));
         }
-        if !self.timing || matches!(kind, Kind::Flood | Kind::Together) {
+        if !self.options.timing || matches!(kind, Kind::Flood | Kind::Together) {
             return;
         }
         for (name, beside, alone) in
@@ -532,6 +529,18 @@ mod tests {
         let (rounds, window) = plan(20.0);
         assert_eq!(rounds, 2);
         assert!(window <= LONGEST_WINDOW && window >= LONGEST_WINDOW / 2);
+    }
+
+    #[test]
+    fn only_a_small_budget_reduces_the_abuse() {
+        let sizes = |memory_mib, kind| {
+            let full = Options { watchers: 10_000, slow: 1_000, proposals: 6_000, ..options(1.0) };
+            let size = Options { memory_mib, ..full }.size(kind);
+            [size.watchers, size.slow, size.proposals]
+        };
+        assert_eq!(sizes(2_048, Kind::Together), [10_000, 1_000, 6_000]);
+        assert_eq!(sizes(256, Kind::Flood), [3_072, 1_000, 6_000]);
+        assert_eq!(sizes(256, Kind::Together), [1_280, 128, 768]);
     }
 
     #[test]

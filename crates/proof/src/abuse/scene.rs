@@ -31,6 +31,30 @@ pub struct Size {
     pub big_bytes: u64,
 }
 
+impl Size {
+    /// Returns the counters of the job, and what each kind of abuse of this size must add to them.
+    pub fn targets(self) -> [(&'static str, u64); 16] {
+        [
+            ("idle watchers", self.watchers),
+            ("watchers told", self.watchers),
+            ("slow connections", self.slow),
+            ("slow connections cut", self.slow),
+            ("huge bodies refused unread", 8),
+            ("endless bodies refused", 8),
+            ("huge messages refused", 8),
+            ("gzip bombs refused", 8),
+            ("bodies at the limit", 300),
+            ("of these refused with 429", 1),
+            ("clients that never read", 7 * self.unread),
+            ("connections dropped", self.drops),
+            ("proposals in excess", self.proposals),
+            ("acknowledged in excess checked", 100),
+            ("looks at memory and files", 3),
+            ("recoveries", 1),
+        ]
+    }
+}
+
 /// Addresses of a member.
 #[derive(Debug, Clone)]
 pub struct Site {
@@ -61,9 +85,9 @@ impl Scene {
         &self.sites[number as usize % self.sites.len()]
     }
 
-    /// Returns the same environment for another abuse, with a `stop` of its own.
-    pub fn again(&self) -> Self {
-        Self { stop: CancellationToken::new(), ..self.clone() }
+    /// Returns the same environment for another abuse, with a size and a `stop` of its own.
+    pub fn again(&self, size: Size) -> Self {
+        Self { size, stop: CancellationToken::new(), ..self.clone() }
     }
 }
 
