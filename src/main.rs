@@ -16,11 +16,14 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// Options of the allocator, which `MALLOC_CONF` overrides. It returns freed pages to the system
 /// within one second instead of ten, so that flushed write buffers do not add to the peak.
+/// Until then only threads of the same arena reuse them, so the peak is the sum of those of all
+/// arenas. There are two instead of four for each processor; small allocations come from a cache of
+/// each thread anyway.
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 #[used]
 // SAFETY: This replaces jemalloc's weak symbol, which is a pointer to a C string too.
 #[unsafe(export_name = "malloc_conf")]
-static ALLOCATOR_OPTIONS: &[u8; 20] = b"dirty_decay_ms:1000\0";
+static ALLOCATOR_OPTIONS: &[u8; 30] = b"dirty_decay_ms:1000,narenas:2\0";
 
 fn main() {
     let outcome = Settings::of_process().and_then(|settings| {

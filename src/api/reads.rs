@@ -31,6 +31,10 @@ const MIN_SCANS: usize = 4;
 /// requests in flight to reach their full speed. Each blocks a thread.
 const MAX_DISK_READS: usize = 64;
 
+/// Bytes of the memory for responses that allow one such read. The size of a value is not known
+/// before it is read, so its memory is counted only afterwards, and a small budget has fewer reads.
+const ANSWER_BYTES_PER_DISK_READ: usize = 768 << 10;
+
 /// Maximum number of concurrent scans of the queues of locks and elections. They have slots of
 /// their own, so that large reads do not keep locks from changing hands.
 const MAX_LINE_SCANS: usize = 4;
@@ -120,12 +124,13 @@ impl ReadSlot {
         let abandoned = CancellationToken::new();
         let _caller = abandoned.clone().drop_guard();
         let reading = tokio::task::spawn_blocking(move || {
-            // Held by the read itself, not by the request, which the client may abandon.
-            let _slot = self;
             // Skips the read if the caller is gone, because blocking threads may be scarce.
-            (!abandoned.is_cancelled()).then(read)
+            let result = (!abandoned.is_cancelled()).then(read);
+            // The slot goes with the result, not with the request, which the client may abandon.
+            // So it also bounds the results that wait for their callers to count their memory.
+            (result, self)
         });
-        reading.await.ok().flatten()
+        reading.await.ok().and_then(|(result, _slot)| result)
     }
 }
 
@@ -191,10 +196,12 @@ impl Reads {
         let answers_kib = limits.answer_memory_bytes >> 10;
         let affordable_scans = limits.answer_memory_bytes / 2 / MIN_BUFFERED_BYTES;
         let scans = max_scans().min(affordable_scans).max(MIN_SCANS);
+        let affordable_disk_reads = limits.answer_memory_bytes / ANSWER_BYTES_PER_DISK_READ;
+        let disk_reads = affordable_disk_reads.clamp(MIN_SCANS, MAX_DISK_READS);
         Self {
             scans: Limit::new(scans, scans),
             lines: Limit::new(MAX_LINE_SCANS, MAX_LINE_SCANS),
-            disk: Limit::new(MAX_DISK_READS, MAX_DISK_READS),
+            disk: Limit::new(disk_reads, disk_reads),
             streams: Limit::new(limits.max_streams, limits.max_streams * 7 / 8),
             stream_reads: Arc::new(Semaphore::new(MAX_STREAM_READS)),
             answers: Limit::new(answers_kib, answers_kib / 8 * 7),
@@ -370,6 +377,30 @@ mod tests {
             slots.push(reads.disk_slot().await);
         }
         assert_eq!(reads.disk.all.available_permits(), 0);
+    }
+
+    #[test]
+    fn a_small_budget_has_fewer_reads_from_disk() {
+        let limits = Limits { answer_memory_bytes: 12 << 20, ..Limits::new(1) };
+        assert_eq!(Reads::new(&limits).disk.total, 16);
+    }
+
+    #[test]
+    fn a_result_keeps_its_slot_until_it_is_taken() {
+        let runtime = runtime::Builder::new_current_thread().max_blocking_threads(1).build();
+        runtime.expect("a runtime").block_on(async {
+            let reads = Reads::new(&Limits::new(1));
+            let taken = || reads.disk.total - reads.disk.all.available_permits();
+            let (finish, may_finish) = std::sync::mpsc::channel();
+            let mut reading = Box::pin(reads.disk_slot().await.run(move || may_finish.recv()));
+            assert!(poll!(&mut reading).is_pending());
+            finish.send(7).expect("the read waits");
+            // The only blocking thread runs this after the read.
+            tokio::task::spawn_blocking(|| ()).await.expect("no panic");
+            assert_eq!(taken(), 1);
+            assert_eq!(reading.await, Some(Ok(7)));
+            assert_eq!(taken(), 0);
+        });
     }
 
     #[tokio::test]
