@@ -68,8 +68,19 @@ const POINT_BLOCK_BYTES: usize = 4 * KIB;
 /// Size of a data block in families read by range scans. Large blocks compress better.
 const SCAN_BLOCK_BYTES: usize = 16 * KIB;
 
-/// Bits per key of the Bloom filters: about 1 % of lookups for absent keys still read a block.
-const BLOOM_BITS: f64 = 10.0;
+/// Size of a partition of an index or a filter. Each takes a disk read of its own after a start, and
+/// enters the block cache only with one of many lookups ([`LOOK_UPS_CACHED_OF`]), so there should be
+/// few. RocksDB's default is 4 KiB.
+const PARTITION_BYTES: usize = 16 * KIB;
+
+/// Number of index entries from one that is stored whole to the next. Those between store only how
+/// their key and position differ from the one before. With RocksDB's default, 1, all are whole.
+const INDEX_RESTART_INTERVAL: i32 = 16;
+
+/// Bits per key of the Bloom filters: about one in a thousand lookups for absent keys still reads a
+/// block. A lookup asks the filters of up to [`MOST_FILES_MERGED`] flushed files, so with the usual
+/// 10 bits, and one in a hundred, it would read up to twice as much.
+const BLOOM_BITS: f64 = 16.0;
 
 /// Share of a write buffer that the Bloom filter of its keys takes, in families read by key: about
 /// 25 bits for each record of 300 bytes. Without it, finding that a key is absent would cost as
@@ -193,6 +204,8 @@ pub(super) fn family_options(
     // Indexes and filters are partitioned and kept in the block cache, so that the budget bounds
     // the memory of a large database.
     blocks.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
+    blocks.set_metadata_block_size(PARTITION_BYTES);
+    blocks.set_index_block_restart_interval(INDEX_RESTART_INTERVAL);
     blocks.set_cache_index_and_filter_blocks(true);
     blocks.set_cache_index_and_filter_blocks_with_high_priority(true);
     blocks.set_pin_l0_filter_and_index_blocks_in_cache(true);

@@ -20,6 +20,8 @@ pub struct Effort {
     pub bytes_got: u64,
     /// Bytes of the keys and values that iterators have returned.
     pub bytes_scanned: u64,
+    /// Lookups in table files whose Bloom filter did not rule the key out.
+    pub filters_passed: u64,
 }
 
 /// Returns the work that `read` causes on this thread.
@@ -44,6 +46,7 @@ pub fn effort_of<T>(read: impl FnOnce() -> T) -> Effort {
         values_apart: counter("blob_read_count"),
         bytes_got,
         bytes_scanned: counter("iter_read_bytes"),
+        filters_passed: counter("bloom_sst_hit_count"),
     }
 }
 
@@ -64,4 +67,22 @@ fn counting_reads_no_values() {
         let frozen = effort_of(|| assert_eq!(frozen.count(Family::Current, EVERYTHING), Ok(keys)));
         assert_eq!(frozen.values_apart, 0);
     }
+}
+
+#[test]
+fn lookups_of_absent_keys_hardly_ever_read_a_table_file() {
+    const KEYS: u32 = 20_000;
+    let dir = TempDir::new().unwrap();
+    let engine = open(dir.path(), Kind::State);
+    let key = |number: u32, last: u8| [&number.to_be_bytes()[..], &[last]].concat();
+    write(&engine, true, |batch| {
+        (0..KEYS).for_each(|number| batch.put(Family::Current, key(number, 0), vec![7]));
+    });
+    let filters_passed = |last| {
+        let get = |number| engine.get(Family::Current, &key(number, last)).unwrap();
+        effort_of(|| (0..KEYS).filter_map(get).count()).filters_passed
+    };
+    assert_eq!(filters_passed(0), u64::from(KEYS));
+    let false_positives = filters_passed(1);
+    assert!(false_positives < u64::from(KEYS) / 400, "{false_positives}");
 }
