@@ -117,6 +117,9 @@ pub(super) struct ReadSlot(#[expect(dead_code, reason = "held for its drop")] Pe
 impl ReadSlot {
     /// Runs a read on a blocking thread. Returns `None` if the runtime stops, because it then drops
     /// the tasks that have not begun.
+    ///
+    /// The slot is free only once the caller has the result. So a response body must not await
+    /// this, because it is polled only while its client reads.
     pub(super) async fn run<T: Send + 'static>(
         self,
         read: impl FnOnce() -> T + Send + 'static,

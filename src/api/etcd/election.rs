@@ -5,6 +5,7 @@ use std::{collections::VecDeque, pin::Pin, sync::Arc};
 
 use bytes::Bytes;
 use futures_util::{Stream, stream};
+use tokio_util::task::AbortOnDropHandle;
 use tonic::{Request, Response, Status};
 
 use super::{
@@ -88,7 +89,7 @@ impl Election for Etcd {
         match leader {
             (Some(kv), revision) => {
                 let header = Some(self.header(revision));
-                Ok(Response::new(LeaderResponse { header, kv: Some(kv) }))
+                etcd.answer(LeaderResponse { header, kv: Some(kv) })
             }
             (None, _) => Err(Status::unknown(NO_LEADER)),
         }
@@ -207,7 +208,13 @@ impl Observer {
 
     /// Looks up the leader and starts to watch.
     async fn look_up(&mut self) -> Result<(), Status> {
-        let (kv, revision) = self.etcd.present_leader(&self.prefix).await?;
+        let etcd = self.etcd.clone();
+        let prefix = self.prefix.clone();
+        // This stream is not polled while its client takes nothing, and would keep the slot of the
+        // read from everybody else.
+        let reading = tokio::spawn(async move { etcd.present_leader(&prefix).await });
+        let (kv, revision) =
+            AbortOnDropHandle::new(reading).await.map_err(|_| Error::Stopped)??;
         match kv {
             Some(kv) => self.begin(kv, revision, revision).await,
             // The first candidate to arrive will lead.

@@ -3,7 +3,6 @@
 use std::{pin::Pin, sync::Arc};
 
 use futures_util::{Stream, StreamExt as _, stream};
-use prost::Message;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{
@@ -148,17 +147,6 @@ impl Lease for Etcd {
 }
 
 impl Etcd {
-    /// Returns a response of any size with the memory to keep it until it is sent. Fails if there
-    /// is none.
-    fn answer<T: Message>(&self, answer: T) -> Result<Response<T>, Status> {
-        let memory = self.memory_for(&answer)?;
-        let mut response = Response::new(answer);
-        if let Some(memory) = memory {
-            response.extensions_mut().insert(memory);
-        }
-        Ok(response)
-    }
-
     /// Grants a lease with a TTL of `ttl_s` seconds, but at least this member's minimum. Chooses a
     /// random id if `id` is 0. Also returns the store's revision.
     pub(super) async fn grant(&self, id: i64, ttl_s: i64) -> Result<(LeaseRecord, u64), Status> {

@@ -286,10 +286,15 @@ impl Etcd {
         self.sound(slot.run(read).await.ok_or(Error::Stopped)?)
     }
 
-    /// Reserves memory to keep a response until it is sent, if it needs any.
-    fn memory_for(&self, answer: &impl Message) -> Result<Option<AnswerMemory>, Status> {
+    /// Returns a response of any size with the memory to keep it until it is sent. Fails if there
+    /// is none.
+    fn answer<T: Message>(&self, answer: T) -> Result<tonic::Response<T>, Status> {
         let memory = self.reads().memory(answer.encoded_len());
-        memory.map_err(|NoRoom| Error::TooManyRequests.into())
+        let mut response = tonic::Response::new(answer);
+        if let Some(memory) = memory.map_err(|NoRoom| Error::TooManyRequests)? {
+            response.extensions_mut().insert(memory);
+        }
+        Ok(response)
     }
 
     fn rejected(&self, rejected: Rejected) -> Status {

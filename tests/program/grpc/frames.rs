@@ -1,17 +1,28 @@
 //! Requests that are written frame by frame, as no client library here writes them.
 
+use metastore::proto::{
+    etcdserverpb::DeleteRangeRequest,
+    v3electionpb::{LeaderRequest, election_client::ElectionClient},
+};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
+    time::timeout,
 };
 
-use super::Server;
+use super::{
+    Server,
+    process::{DEADLINE, eventually},
+    put,
+};
 
 /// Types of frames, and their flags (RFC 9113, section 6).
+const DATA: u8 = 0;
 const HEADERS: u8 = 1;
 const RST_STREAM: u8 = 3;
 const SETTINGS: u8 = 4;
 const GOAWAY: u8 = 7;
+const WINDOW_UPDATE: u8 = 8;
 const CONTINUATION: u8 = 9;
 const END_STREAM: u8 = 0x1;
 const END_HEADERS: u8 = 0x4;
@@ -19,6 +30,13 @@ const PADDED: u8 = 0x8;
 
 /// In HPACK: the method GET, the scheme http and the path of the readiness probe.
 const PROBE: &[u8] = b"\x82\x86\x04\x09/-/readyz";
+
+/// In HPACK: the method POST, the scheme http, the path of Observe and gRPC's content type.
+const OBSERVE: &[u8] =
+    b"\x83\x86\x04\x1e/v3electionpb.Election/Observe\x0f\x10\x10application/grpc";
+
+/// The setting that gives each stream a flow-control window of 0.
+const NO_WINDOW: &[u8] = &[0, 4, 0, 0, 0, 0];
 
 /// In HPACK: the status 200.
 const OK: u8 = 0x88;
@@ -40,6 +58,10 @@ impl Connection {
         let opening = [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", &*frame(SETTINGS, 0, 0, &[])].concat();
         socket.write_all(&opening).await.expect("it is taken");
         Self { socket, next_stream: 1 }
+    }
+
+    async fn send(&mut self, kind: u8, flags: u8, stream: u32, payload: &[u8]) {
+        self.socket.write_all(&frame(kind, flags, stream, payload)).await.expect("it is taken");
     }
 
     /// Sends a header block in padded frames with so many of its bytes each. Returns whether the
@@ -127,4 +149,39 @@ async fn a_reset_stream_is_counted_and_logged() {
     let parts = ["reset an HTTP/2 stream", "PROTOCOL_ERROR", &from];
     server.node.wait_log_line("the reset", |line| parts.iter().all(|it| line.contains(it))).await;
     assert!(server.node.log().matches(parts[0]).count() < RESETS / 2, "the log is limited");
+}
+
+#[tokio::test]
+async fn observers_that_stop_reading_do_not_hold_up_other_elections() {
+    const OBSERVERS: u32 = 100;
+    /// A gRPC message that names the election `e`.
+    const REQUEST: &[u8] = b"\0\0\0\0\x03\x0a\x01e";
+    let server = Server::start(&[]).await;
+    let mut kv = server.kv().await;
+    for key in ["e/a", "other/a"] {
+        kv.put(put(key, vec![0; 100])).await.expect("a put");
+    }
+    let mut deaf = Connection::open(&server).await;
+    deaf.socket.set_nodelay(true).expect("an open socket");
+    deaf.send(SETTINGS, 0, 0, NO_WINDOW).await;
+    let streams = (0..OBSERVERS).map(|number| 2 * number + 1);
+    for stream in streams.clone() {
+        deaf.send(HEADERS, END_HEADERS, stream, OBSERVE).await;
+        deaf.send(DATA, END_STREAM, stream, REQUEST).await;
+    }
+    eventually("all observe", async || {
+        (server.metric("metastore_watches").await == Some(OBSERVERS.into())).then_some(())
+    })
+    .await;
+    kv.put(put("e/a", vec![0; 1000])).await.expect("a put");
+    let deletion = DeleteRangeRequest { key: "e/a".into(), ..DeleteRangeRequest::default() };
+    kv.delete_range(deletion).await.expect("a deletion");
+
+    let mut elections = ElectionClient::new(server.channel().await);
+    for stream in streams {
+        // The observer goes on until it looks for the next leader, and then has no window again.
+        deaf.send(WINDOW_UPDATE, 0, stream, &50_u32.to_be_bytes()).await;
+        let leader = elections.leader(LeaderRequest { name: "other".into() });
+        timeout(DEADLINE, leader).await.expect("an answer in time").expect("a leader");
+    }
 }

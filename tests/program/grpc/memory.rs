@@ -2,13 +2,21 @@
 
 use std::fs;
 
-use metastore::proto::etcdserverpb::{
-    RangeRequest,
-    range_request::{SortOrder, SortTarget},
+use metastore::proto::{
+    etcdserverpb::{
+        RangeRequest,
+        range_request::{SortOrder, SortTarget},
+    },
+    v3electionpb::{LeaderRequest, election_client::ElectionClient},
 };
-use tonic::codec::CompressionEncoding;
+use tokio::{task::JoinSet, time::timeout};
+use tonic::{Code, codec::CompressionEncoding, transport::Endpoint};
 
-use super::{Server, everything, one, process::eventually, put};
+use super::{
+    Server, everything, one,
+    process::{DEADLINE, eventually},
+    put,
+};
 
 const MIB: usize = 1 << 20;
 
@@ -44,6 +52,23 @@ async fn the_largest_request_passes_the_smallest_budget() {
     // A compressed message counts as the size that it may expand to.
     let mut packing = kv.send_compressed(CompressionEncoding::Gzip);
     packing.put(put("packed", value[..MIB].to_vec())).await.expect("a compressed put");
+}
+
+#[tokio::test]
+async fn unread_answers_about_the_leader_of_an_election_count_against_the_budget() {
+    let server = Server::start(&[("--memory", "256MiB")]).await;
+    server.kv().await.put(put("election/a", vec![7; MIB])).await.expect("a put");
+    let url = format!("http://127.0.0.1:{}", server.node.client_port());
+    let deaf = Endpoint::from_shared(url).expect("a URL").initial_stream_window_size(0);
+    let deaf = ElectionClient::new(deaf.connect().await.expect("a connection"));
+    let mut calls = JoinSet::new();
+    // The share for answers is 12 MiB.
+    for mut client in vec![deaf; 13] {
+        calls.spawn(async move { client.leader(LeaderRequest { name: "election".into() }).await });
+    }
+    let ended = timeout(DEADLINE, calls.join_next()).await.expect("a call ends");
+    let refusal = ended.expect("a call").expect("no panic").expect_err("no answer can arrive");
+    assert_eq!(refusal.code(), Code::ResourceExhausted);
 }
 
 #[tokio::test]
