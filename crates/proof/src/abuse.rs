@@ -159,9 +159,11 @@ const VALUE_BYTES: usize = 128;
 impl Options {
     /// Returns the amounts for one kind of abuse.
     ///
-    /// A member admits three connections for each MiB of its budget, and beyond that closes idle
-    /// ones, also those whose answers are to be judged. So idle watchers, which must all be told of a
-    /// write, and all kinds together take no more connections than the members admit.
+    /// The members together admit nine connections for each MiB of the budget, and beyond that close
+    /// idle ones, also those whose answers are to be judged. Half of the watchers and half of the
+    /// proposals have a connection each. So the watchers alone, which must all be told of a write,
+    /// take two thirds of the connections at most. Together with the slow connections and the
+    /// proposals they take half, which leaves room for the other kinds.
     fn size(&self, kind: Kind) -> Size {
         let full = Size {
             watchers: self.watchers.min(12 * self.memory_mib),

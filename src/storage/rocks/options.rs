@@ -68,9 +68,9 @@ const POINT_BLOCK_BYTES: usize = 4 * KIB;
 /// Size of a data block in families read by range scans. Large blocks compress better.
 const SCAN_BLOCK_BYTES: usize = 16 * KIB;
 
-/// Size of a partition of an index or a filter. Each takes a disk read of its own after a start, and
-/// enters the block cache only with one of many lookups ([`LOOK_UPS_CACHED_OF`]), so there should be
-/// few. RocksDB's default is 4 KiB.
+/// Size of a partition of an index or a filter. Below level 0, each takes a disk read of its own
+/// after a start, and enters the block cache only with one of many lookups
+/// ([`LOOK_UPS_CACHED_OF`]), so there should be few. RocksDB's default is 4 KiB.
 const PARTITION_BYTES: usize = 16 * KIB;
 
 /// Number of index entries from one that is stored whole to the next. Those between store only how

@@ -337,7 +337,8 @@ fn compare(options: &Options, round: u32, table: &mut Table) {
             let measured = cluster
                 .resume()
                 .and_then(|()| cluster.have_lead((round - 1) as usize % MEMBERS))
-                .and_then(|()| load.run(cluster, options));
+                .and_then(|()| load.run(cluster, options))
+                .and_then(|measured| cluster.check().map(|()| measured));
             cluster.suspend();
             match measured {
                 Ok(measured) => {
