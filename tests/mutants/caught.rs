@@ -162,6 +162,7 @@ impl Check {
             | Mutant::KeepRefusalForEver
             | Mutant::GrantToEveryRival
             | Mutant::HandOverInCircles
+            | Mutant::PreferWithoutBackoff
             | Mutant::LeadDespiteStall
             | Mutant::LeadDespiteApplyStall
             | Mutant::AskOneSuccessor

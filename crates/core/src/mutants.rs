@@ -114,6 +114,8 @@ mutants! {
     GrantToEveryRival,
     /// A member that was slow as a leader is taken for fast as soon as it follows.
     HandOverInCircles,
+    /// A preferred member that keeps losing the lead gets it back as quickly each time.
+    PreferWithoutBackoff,
     /// A leader with a stalled disk keeps its leadership.
     LeadDespiteStall,
     /// A leader with a stalled state machine keeps its leadership.

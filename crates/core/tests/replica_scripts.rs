@@ -80,6 +80,8 @@ scripts! {
     membership
     overload
     overwritten
+    priority
+    priority_zero
     reads
     remove_leader
     remove_member
@@ -112,6 +114,8 @@ enum Step {
         #[arg(key)]
         backlog_mib: Option<u64>,
     },
+    /// Starts nodes 1, 2, … again with these leader priorities. Example: priorities 1 2 0
+    Priorities(Vec<u16>),
     /// Starts a node that has no data yet. Adding it to the cluster is a separate step.
     Join(u64),
     /// Advances a node's clock. Example: tick 1 10
@@ -171,6 +175,8 @@ enum Step {
     /// Runs all nodes for some election timeouts. In each, the syncs of nodes 1, 2, … take the
     /// given milliseconds. Prints only the log. Example: syncs 10 40 1 1
     Syncs(u64, Vec<u64>),
+    /// Runs these nodes for some election timeouts. Prints only the log. Example: rounds 10 1 3
+    Rounds(u64, Vec<u64>),
     /// Tells the node that its process was asked to stop.
     Stop(u64),
     /// Lets the log thread write and confirm all queued writes, or this many.
@@ -262,6 +268,7 @@ impl Runner {
                 let max_backlog_bytes = backlog_mib.map(|mib| mib << 20);
                 cluster.found(*nodes, *snapshot_count, *catchup_entries, max_backlog_bytes)
             }
+            Step::Priorities(priorities) => cluster.set_priorities(priorities),
             Step::Join(node) => cluster.join(*node),
             Step::Tick(node, times) => {
                 (0..times.unwrap_or(1)).try_for_each(|_| cluster.handle(*node, Event::Tick))
@@ -276,7 +283,11 @@ impl Runner {
                 cluster.handle(*node, Event::Speaks { member: *member, newest: *newest })
             }
             Step::Refused(node, member) => cluster.handle(*node, Event::PortRefused(*member)),
-            Step::Syncs(rounds, millis) => self.run_rounds(*rounds, millis),
+            Step::Syncs(rounds, millis) => {
+                let nodes: Vec<u64> = (1..=millis.len() as u64).collect();
+                self.run_rounds(*rounds, &nodes, millis)
+            }
+            Step::Rounds(rounds, nodes) => self.run_rounds(*rounds, nodes, &[]),
             Step::Stop(node) => cluster.handle(*node, Event::StepDown),
             Step::Persist(node, count) => cluster.persist(*node, count.unwrap_or(usize::MAX)),
             Step::Apply(node, count) => cluster.apply(*node, count.unwrap_or(usize::MAX)),
@@ -301,12 +312,14 @@ impl Runner {
         }
     }
 
-    fn run_rounds(&mut self, rounds: u64, millis: &[u64]) -> Answer {
+    fn run_rounds(&mut self, rounds: u64, nodes: &[u64], millis: &[u64]) -> Answer {
         let cluster = &mut self.cluster;
         for _ in 0..rounds * Options::new(1, 1, 1).election_ticks as u64 {
-            for (node, took) in (1..).zip(millis) {
-                cluster.handle(node, Event::Synced(Duration::from_millis(*took)))?;
-                cluster.handle(node, Event::Tick)?;
+            for (at, node) in nodes.iter().enumerate() {
+                if let Some(took) = millis.get(at) {
+                    cluster.handle(*node, Event::Synced(Duration::from_millis(*took)))?;
+                }
+                cluster.handle(*node, Event::Tick)?;
             }
             cluster.stabilize(&[])?;
         }

@@ -12,10 +12,10 @@ use super::{
 };
 use crate::{machine, proto::LogPosition, storage::Engine};
 
-/// Number of election timeouts for which a member that is marked corrupt or is catching up leaves
-/// elections to the others. After that it campaigns itself, because it may be the only member with
-/// every committed entry. Then no other member could win. It leads until a successor has those
-/// entries.
+/// Number of election timeouts for which a member leaves elections to the others if it is marked
+/// corrupt, is catching up or has priority 0. After that it campaigns itself, because it may be the
+/// only member with every committed entry. Then no other member could win. It leads until a successor
+/// has those entries.
 const DEFERENCE: usize = 3;
 
 /// Timers that start an election.
@@ -165,11 +165,12 @@ impl<E: Engine> Replica<E> {
         let own = self.options.id;
         let mut line = voters.clone();
         line.retain(|id| !self.is_marked_corrupt(*id));
+        let is_last_resort = self.options.leader_priority == 0;
         let Some(succession) = self.succession() else { return };
         let is_ahead =
             |id: &&u64| **id != succession.leader && succession.place(**id) < succession.place(own);
         let ahead = line.iter().filter(is_ahead).count();
-        let asks = succession.takes_turn(ahead);
+        let asks = (!is_last_resort || succession.is_needed()) && succession.takes_turn(ahead);
         let majority = succession.take_majority(&voters);
         if succession.has_timed_out() {
             self.node.raft.leader_id = raft::INVALID_ID;
@@ -261,7 +262,8 @@ impl<E: Engine> Replica<E> {
 
     fn leaves_election_to_others(&self) -> bool {
         let elapsed = self.node.raft.election_elapsed + 1;
-        let defers = self.defers_to_others() || self.is_catching_up();
+        let is_last_resort = self.options.leader_priority == 0 && !self.is_sole_voter();
+        let defers = self.defers_to_others() || self.is_catching_up() || is_last_resort;
         defers && !self.leads() && elapsed < DEFERENCE * self.elections.timeout
     }
 

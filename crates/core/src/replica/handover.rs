@@ -1,6 +1,6 @@
 //! Leadership transfer: because a client requests it, or because this member should stop leading.
 
-use super::{Answer, Effect, Replica, disk_pace::DiskPace};
+use super::{Answer, Effect, Replica, disk_pace::DiskPace, priority::Priorities};
 use crate::{error::Rejected, machine, proto::RequestId, storage::Engine};
 
 /// Number of election timeouts without progress in applying after which a leader hands over. A
@@ -36,7 +36,8 @@ pub(super) struct Handover {
     /// made no progress.
     stalled: Option<(u64, u64, u64)>,
     pub disk_pace: DiskPace,
-    /// Last index of the log when the present round of `disk_pace` began.
+    pub priorities: Priorities,
+    /// Last index of the log when the present round of `disk_pace` and `priorities` began.
     round_index: u64,
 }
 
@@ -80,12 +81,13 @@ impl<E: Engine> Replica<E> {
         }
         self.step_down_if_corrupt();
         if self.now.is_multiple_of(election) {
-            self.leave_lead_to_the_faster();
+            self.leave_lead_to_the_better();
         }
     }
 
-    /// Ends a round of timing the disks, and hands leadership over if this member's is too slow.
-    fn leave_lead_to_the_faster(&mut self) {
+    /// Ends a round of comparing the members. Hands leadership over if another has a higher
+    /// priority, or if this member's disk is too slow.
+    fn leave_lead_to_the_better(&mut self) {
         let raft = &self.node.raft;
         let begun = std::mem::replace(&mut self.handover.round_index, raft.raft_log.last_index());
         let voters = machine::conf_state(&self.members).voters;
@@ -97,11 +99,25 @@ impl<E: Engine> Replica<E> {
         able.retain(|id| {
             may_hand_over && *id != raft.id && keeps_up(*id) && !self.is_marked_corrupt(*id)
         });
-        if let Some(target) = self.handover.disk_pace.end_round(&able, voters.len()) {
-            let why = "its disk is much slower than the others'";
-            slog::info!(self.logger, "transferring leadership to member {target}: {why}");
-            self.node.transfer_leader(target);
-        }
+        // Without writes, a member that is down lacks no entry either.
+        able.retain(|id| self.has_just_answered(*id));
+        let own = self.options.leader_priority;
+        let preferred = self.handover.priorities.end_round(own, &able);
+        // A member with a lower priority would hand the lead back.
+        able.retain(|id| self.handover.priorities.of(*id) >= own);
+        let faster = self.handover.disk_pace.end_round(&able, voters.len());
+        let (target, why) = match (preferred, faster) {
+            (Some(target), _) => (target, "that member has a higher priority"),
+            (None, Some(target)) => (target, "its disk is much slower than the others'"),
+            (None, None) => return,
+        };
+        slog::info!(self.logger, "transferring leadership to member {target}: {why}");
+        self.node.transfer_leader(target);
+    }
+
+    /// Returns the priority to report to the leader. A member that is stopping wants no lead.
+    pub(super) fn priority_to_report(&self) -> i64 {
+        Priorities::encode(if self.stopping { 0 } else { self.options.leader_priority })
     }
 
     /// Hands leadership over to a member that has applied more than this one. For one entry it does
@@ -168,9 +184,9 @@ impl<E: Engine> Replica<E> {
         next
     }
 
-    /// Returns the voter that can take over fastest: recently active, not catching up if possible,
-    /// and with the longest log. Considers only voters that were not asked yet and have applied
-    /// everything up to `applied`.
+    /// Returns the best voter to take over: recently active, not catching up if possible, with the
+    /// highest priority, and with the longest log. Considers only voters that were not asked yet and
+    /// have applied everything up to `applied`.
     fn best_successor(&self, applied: u64) -> Option<u64> {
         let progress = self.node.raft.prs();
         let voters = machine::conf_state(&self.members).voters;
@@ -180,7 +196,10 @@ impl<E: Engine> Replica<E> {
             .filter(|id| !self.handover.asked.1.contains(id))
             .filter(|id| self.membership.answers.applied_index(*id) >= applied)
             .filter(|id| self.recently_active(*id))
-            .max_by_key(|id| (!self.lags(*id), progress.get(*id).map(|it| it.matched), *id))
+            .max_by_key(|id| {
+                let matched = progress.get(*id).map(|it| it.matched);
+                (!self.lags(*id), self.handover.priorities.of(*id), matched, *id)
+            })
     }
 
     /// Returns whether another member is catching up, by its last answer to this leader.

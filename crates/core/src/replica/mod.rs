@@ -21,6 +21,7 @@ mod membership;
 mod pacing;
 mod peer_durability;
 mod peer_versions;
+mod priority;
 mod proposals;
 mod quorum;
 mod reads;
@@ -55,6 +56,7 @@ use crate::{
 pub use early_reads::Poll;
 pub use effect::{Answer, Effect, Role};
 pub use event::{Event, Restored, SnapshotMade};
+pub use priority::DEFAULT_PRIORITY;
 pub use status::Status;
 
 use announcements::Announcements;
@@ -106,6 +108,9 @@ pub struct Options {
     pub protocol: u32,
     /// Whether a removal is refused if too few of the remaining voters work.
     pub guards_removals: bool,
+    /// The lead moves to members with a higher number. With 0, this member leads only if no other
+    /// can.
+    pub leader_priority: u16,
 }
 
 impl Options {
@@ -128,6 +133,7 @@ impl Options {
             max_reread_bytes: 4 << 20,
             protocol: PROTOCOL.oldest(),
             guards_removals: true,
+            leader_priority: DEFAULT_PRIORITY,
         }
     }
 

@@ -10,9 +10,9 @@
 //! Raft's own `recent_active` answers neither question. `ProgressTracker::quorum_recently_active`
 //! resets it at every election timeout, and until then it stays true for members that are down.
 //!
-//! A heartbeat response also carries the applied index of its sender and the pace of its disk, in
-//! fields that raft leaves empty there. Members of older versions leave them empty too, which counts
-//! as 0.
+//! A heartbeat response also carries the applied index of its sender, the pace of its disk and its
+//! priority, in fields that raft leaves empty there. Members of older versions leave them empty too,
+//! which counts as 0.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -80,10 +80,17 @@ impl<E: Engine> Replica<E> {
         if message.get_msg_type() == MessageType::MsgHeartbeatResponse {
             answers.applied.insert(message.from, message.index);
             self.handover.disk_pace.reported(message.from, message.reject_hint);
+            self.handover.priorities.reported(message.from, message.priority);
         }
         if let Some((_, answered)) = &mut answers.asked {
             answered.insert(message.from);
         }
+    }
+
+    /// Returns whether a member has answered within the last election timeout.
+    pub(super) fn has_just_answered(&self, member: u64) -> bool {
+        let last = self.membership.answers.last.get(&member);
+        last.is_some_and(|tick| self.now - tick <= self.options.election_ticks as u64)
     }
 
     /// Returns whether a majority of the voters that a change leaves works. Pings all members if

@@ -245,6 +245,7 @@ impl<E: Engine> Replica<E> {
                 // looks for a successor that has applied more.
                 message.index = self.applied.index;
                 message.reject_hint = self.handover.disk_pace.report();
+                message.priority = self.priority_to_report();
                 effects.push(Effect::Send(message));
             }
             _ => effects.push(Effect::Send(message)),

@@ -162,6 +162,11 @@ impl Succession {
         true
     }
 
+    /// Returns whether this member has refused one with a shorter log, or has begun to ask.
+    pub fn is_needed(&self) -> bool {
+        matches!(self.stance, Stance::Needed(_) | Stance::Asks(..))
+    }
+
     /// Leaves the election to the others for a while.
     pub fn stand_back(&mut self) {
         self.stance = Stance::StandsBack(self.silent);

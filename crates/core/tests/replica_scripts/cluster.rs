@@ -94,6 +94,7 @@ pub struct Cluster {
     snapshot_count: Option<u64>,
     catchup_entries: Option<u64>,
     max_backlog_bytes: Option<u64>,
+    priorities: BTreeMap<u64, u16>,
     log: Arc<Mutex<String>>,
 }
 
@@ -121,6 +122,15 @@ impl Cluster {
         Ok(())
     }
 
+    pub fn set_priorities(&mut self, priorities: &[u16]) -> Answer {
+        for (id, priority) in (1..).zip(priorities) {
+            self.priorities.insert(id, *priority);
+            self.crash(id, true)?;
+            self.start(id)?;
+        }
+        Ok(())
+    }
+
     pub fn join(&mut self, id: u64) -> Answer {
         let (raft, state) = (MemoryEngine::new(), MemoryEngine::new());
         raftlog::join(&raft, &self.identity(id), &raftlog::state_dir(0))?;
@@ -142,6 +152,7 @@ impl Cluster {
         let snapshot_count = self.snapshot_count;
         let catchup_entries = self.catchup_entries;
         let max_backlog_bytes = self.max_backlog_bytes;
+        let priority = self.priorities.get(&id).copied();
         let node = self.node(id)?;
         if node.process.is_some() {
             return Err("it runs already".into());
@@ -159,6 +170,7 @@ impl Cluster {
         options.snapshot_count = snapshot_count.unwrap_or(options.snapshot_count);
         options.catchup_entries = catchup_entries;
         options.max_backlog_bytes = max_backlog_bytes.unwrap_or(options.max_backlog_bytes);
+        options.leader_priority = priority.unwrap_or(options.leader_priority);
         node.process = Some(Process {
             replica: Replica::new(options, log, applied, members, machine.alarms(), logger)?,
             machine,

@@ -70,6 +70,7 @@ impl World {
             plan.snapshot_count = 10_000;
             plan.max_waiting_bytes = 64 << 20;
             plan.users = false;
+            plan.priorities = [1; 3];
             for share in [&mut plan.lost, &mut plan.doubled, &mut plan.held_up] {
                 *share = 0;
             }

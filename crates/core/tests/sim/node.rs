@@ -182,6 +182,7 @@ impl Node {
             max_apply_bytes: sim.plan.max_waiting_bytes,
             max_reread_bytes: sim.plan.max_waiting_bytes as u64,
             protocol: machine.protocol(),
+            leader_priority: sim.plan.priorities[(self.id % 3) as usize],
             ..Options::new(self.id, nonce, sim.dice.number())
         };
         let logger = slog::Logger::root(slog::Discard, slog::o!());

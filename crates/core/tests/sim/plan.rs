@@ -21,6 +21,9 @@ pub const CONVERGENCE: Time = 30 * ELECTION;
 /// One run of this many has users.
 const USERS_EACH: u64 = 3;
 
+/// One run of this many has members with different leader priorities.
+const PRIORITIES_EACH: u64 = 7;
+
 /// Parameters of one run.
 #[derive(Debug, Clone)]
 pub struct Plan {
@@ -35,6 +38,8 @@ pub struct Plan {
     pub users: bool,
     /// Maximum pause between two changes of users, roles or permissions.
     pub users_pause: Time,
+    /// Leader priorities, which the members take in turn by their ids.
+    pub priorities: [u16; 3],
     pub snapshot_count: u64,
     pub max_entry_bytes: usize,
     /// Bytes of durable log entries that a member keeps in memory.
@@ -71,8 +76,8 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Draws a plan. Whether there are users follows from the seed alone, so that they leave the
-    /// other runs as they are.
+    /// Draws a plan. Whether there are users or priorities follows from the seed alone, so that they
+    /// leave the other runs as they are.
     pub fn new(seed: u64, dice: &mut Dice) -> Self {
         Self {
             founders: dice.pick(&[1, 2, 3, 3, 3, 3, 5, 5, 5]),
@@ -83,6 +88,7 @@ impl Plan {
             keys: dice.between(1, 5),
             users: seed.is_multiple_of(USERS_EACH),
             users_pause: [100 * MS, 500 * MS, 3 * SECOND][(seed / USERS_EACH % 3) as usize],
+            priorities: if (seed + 1).is_multiple_of(PRIORITIES_EACH) { [0, 1, 2] } else { [1; 3] },
             snapshot_count: dice.pick(&[8, 30, 100, 400]),
             max_entry_bytes: dice.pick(&[300, 4 << 10, 1 << 20]),
             cache_bytes: dice.pick(&[0, 2 << 10, 64 << 20]),
