@@ -12,6 +12,7 @@ mod client;
 mod ctl;
 mod etcd;
 mod manual;
+mod membership;
 mod playground;
 mod settings;
 mod snapshot;
@@ -35,6 +36,8 @@ use crate::{
         parse_id, parse_port_number, parse_size,
     },
     error::Fatal,
+    node::replacement,
+    replica::DEFAULT_PRIORITY,
     version::BUILD,
 };
 
@@ -45,6 +48,7 @@ pub use client::{ClientArgs, Secret};
 pub use ctl::ClientCommand;
 pub use etcd::EtcdArgs;
 pub use manual::{CompletionsArgs, ManArgs};
+pub use membership::MembershipArgs;
 pub use playground::PlaygroundArgs;
 pub use settings::{Refusal, Settings};
 pub use snapshot::{ImportArgs, RestoreArgs, SaveArgs, SnapshotCommand, StatusArgs, VerifyArgs};
@@ -156,7 +160,7 @@ impl Command {
 /// Options of a node.
 #[derive(Debug, Clone, clap::Args)]
 pub struct Args {
-    /// Id of this member, 1 or higher; cannot change once the node has data.
+    /// Id of this member, 1 or higher, and name of its directory; cannot change once it has data.
     #[arg(long, env = "METASTORE_ID", hide_env = true, value_name = "N", default_value = "1")]
     #[arg(value_parser = parse_id, help_heading = "Identity")]
     pub id: u64,
@@ -318,6 +322,10 @@ pub struct Args {
     #[arg(value_parser = log_level(), help_heading = "Logs")]
     pub log_level: slog::Level,
 
+    /// Options for the member's place in its cluster.
+    #[command(flatten)]
+    pub membership: MembershipArgs,
+
     /// Options of the peer listener.
     #[command(flatten)]
     pub addresses: AddressArgs,
@@ -345,7 +353,8 @@ impl Args {
     pub fn into_config(self) -> Result<Config, Fatal> {
         let mut config = self.into_config_for_any_member()?;
         start::find_member(&mut config)?;
-        if !config.has_data() {
+        let is_replaced = replacement::resume(&mut config)?;
+        if !config.has_data() && !is_replaced {
             config.check_place()?;
             config.check_first_start()?;
         }
@@ -363,10 +372,14 @@ impl Args {
         let advertise_client_url = config::client_url(given, &host, self.port, tls.client.is_on())?;
         check_path("--data-dir", &self.data_dir)?;
         let addresses = self.addresses.into_config(&host)?;
-        let config = Config {
+        let mut config = Config {
             id: self.id,
+            directory_id: None,
             cluster: config::read_cluster(&self.cluster)?,
             join: self.join,
+            force_new_cluster: false,
+            healing: None,
+            leader_priority: DEFAULT_PRIORITY,
             etcd_member: None,
             host,
             port: self.port,
@@ -395,6 +408,7 @@ impl Args {
             users: self.users.into_config()?,
             tls,
         };
+        self.membership.apply_to(&mut config)?;
         config.check()?;
         Ok(config)
     }

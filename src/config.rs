@@ -5,6 +5,7 @@
 
 mod addresses;
 mod etcd_member;
+mod healing;
 mod listeners;
 mod memory;
 mod place;
@@ -20,6 +21,7 @@ use crate::error::Fatal;
 
 pub use addresses::Addresses;
 pub use etcd_member::{EtcdMember, derive_cluster_id, derive_member_id, member_urls};
+pub use healing::{DEFAULT_REPLACEMENT_LIMIT, Healing};
 pub use listeners::{ClientRules, ListenAddress, Listener, Purpose, Security};
 pub use memory::{MIN_MEMORY_BYTES, Memory, Shares};
 pub use metastore_client::quantity::{
@@ -89,10 +91,18 @@ pub enum LogFormat {
 pub struct Config {
     /// Id of this member, at least 1.
     pub id: u64,
+    /// Id in the flags, which names the member's directory, if the cluster has assigned another.
+    pub directory_id: Option<u64>,
     /// Members listed for the first start, this one included, sorted by id.
     pub cluster: Vec<ClusterEntry>,
     /// Whether this member was added to a running cluster.
     pub join: bool,
+    /// Whether the start removes all other members.
+    pub force_new_cluster: bool,
+    /// Present if this member heals itself, and admits others that do.
+    pub healing: Option<Healing>,
+    /// The lead moves to members with a higher number.
+    pub leader_priority: u16,
     /// Name and further settings of a member that was started with etcd's command line.
     pub etcd_member: Option<EtcdMember>,
     /// Host of the client listener: a name or an address. An IPv6 address has no brackets here, so
@@ -153,7 +163,7 @@ impl Config {
     pub fn node_dir(&self) -> PathBuf {
         match &self.etcd_member {
             Some(own) => own.dir.clone(),
-            None => place::node_dir(&self.data_dir, self.id),
+            None => place::node_dir(&self.data_dir, self.directory_id.unwrap_or(self.id)),
         }
     }
 

@@ -44,7 +44,7 @@
 //! | [`machine`] | the replicated state machine: keys, revisions, leases, members, users |
 //! | [`raftlog`] | the raft log, for raft to read and for the log thread to write |
 //! | [`replica`] | raft and all decisions around it |
-//! | [`lifecycle`] | decides when a member founds, joins, is forced, doubts itself or leaves |
+//! | [`lifecycle`] | decides when a member founds, joins, is forced, doubts itself, heals or leaves |
 //! | [`watch`] | matches changes with watches, and feeds slow ones from the history |
 //! | [`lease`] | the leader's clock for all leases |
 //! | [`check`] | consistency check: compares the state hashes of the members |
@@ -119,6 +119,13 @@
 //! newest durable state that it knows of each peer: term, vote and last log entry. A member that
 //! comes back with less is refused. [`lifecycle`] decides that, and what follows when a cluster is
 //! founded twice, restored or forced.
+//!
+//! # How a member heals itself
+//!
+//! With `--auto-replace`, a member without usable data asks the leader for a place. The leader
+//! removes its former id and adds a learner under a new one, by ordinary commands. Only then does the
+//! member set its data aside. The program [starts again](run::restart_if_asked), and joins like any
+//! new member. So no identity ever comes back without the votes and entries that it has promised.
 //!
 //! # How a diverged member is found
 //!

@@ -6,6 +6,7 @@ use std::io::{self, Write};
 
 use metastore::{
     cli::{Command, Settings},
+    run::restart_if_asked,
     storage::private,
 };
 
@@ -34,7 +35,7 @@ fn main() {
         settings.run()
     });
     // If standard error cannot be written, there is nowhere to report that.
-    let code = match outcome {
+    let code = match outcome.map_err(restart_if_asked) {
         Ok(()) => 0,
         Err(fatal) => {
             let _ = writeln!(io::stderr(), "metastore: {fatal}");

@@ -1,6 +1,7 @@
 //! Runs a node and its client API, from start to stop.
 
 mod listeners;
+mod restart;
 mod root_password;
 mod signals;
 mod supervisor;
@@ -23,9 +24,10 @@ use crate::{
     error::Fatal,
     metrics::Metrics,
     net::tls::Acceptor,
-    node::Node,
+    node::{Node, replacement},
 };
 
+pub use restart::restart_if_asked;
 pub use root_password::RootPassword;
 
 use listeners::Listeners;
@@ -38,7 +40,8 @@ const DRAIN_TIMEOUT: Duration = Duration::from_millis(1000);
 /// Runs a node until a signal stops it or the cluster removes it.
 ///
 /// # Errors
-/// Fails if the node cannot start or cannot continue.
+/// Fails if the node cannot start or cannot continue. A member that heals itself may ask for a
+/// [restart](restart_if_asked) in this way.
 pub fn run(config: Config, logger: Logger) -> Result<(), Fatal> {
     run_until_set(config, None, logger)
 }
@@ -76,7 +79,10 @@ pub fn run_until_set(
     let node = {
         let (clients, logger) = (clients.handle().clone(), logger.clone());
         let run_node = move || {
-            let outcome = members.block_on(serve(config, password, &clients, &stop, logger));
+            let serving = serve(config.clone(), password, &clients, &stop, logger.clone());
+            let outcome = members
+                .block_on(serving)
+                .or_else(|fatal| heal(&config, fatal, &stop, &logger).map(|()| Ending::Stopped));
             // The receiver waits for this message, unless a signal has ended the start.
             let _given_up = ended.send(End::Served(outcome));
             members
@@ -105,6 +111,19 @@ pub fn run_until_set(
     outcome
 }
 
+/// Turns damage into a restart, if this member heals itself. Returns `Ok` instead of a restart if
+/// the member was told to stop meanwhile.
+fn heal(config: &Config, fatal: Fatal, stop: &Stop, logger: &Logger) -> Result<(), Fatal> {
+    let fatal = replacement::note_damage(config, fatal);
+    if fatal.is_restart() {
+        if stop.leave_to_the_system() {
+            return Ok(());
+        }
+        slog::warn!(logger, "starting again: {}", fatal.what);
+    }
+    Err(fatal)
+}
+
 /// Reason why a run ends.
 enum End {
     /// The node was stopped or removed, or it failed.
@@ -128,6 +147,7 @@ async fn serve(
     stop: &Stop,
     logger: Logger,
 ) -> Result<Ending, Fatal> {
+    let heals = config.healing.is_some();
     let mut serving = Serving::start(config, clients, logger.clone()).await?;
     stop.has_started();
     let handle = serving.node.handle();
@@ -148,7 +168,15 @@ async fn serve(
             set.map(|()| Ending::PasswordSet)
         }
         ended = serving.node.ended() => {
-            supervisor::stopping(&logger);
+            if heals && ended.is_ok() {
+                // A supervisor would start it again, and it would join again.
+                serving.node.rest().await;
+                slog::info!(logger, "stopping on {}", stop.told().await);
+            }
+            // A supervisor kills a process that goes on after this notice.
+            if !(heals && ended.as_ref().is_err_and(|it| it.is_restart() || it.is_damage())) {
+                supervisor::stopping(&logger);
+            }
             ended.map(|()| Ending::Stopped)
         }
         name = stop.told() => {

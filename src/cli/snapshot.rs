@@ -114,8 +114,12 @@ pub struct VerifyArgs {
 #[derive(Debug, Clone, Args)]
 pub struct RestoreArgs {
     /// Snapshot file.
-    #[arg(value_name = "FILE")]
-    pub file: PathBuf,
+    #[arg(value_name = "FILE", required_unless_present = "dir", conflicts_with = "dir")]
+    pub file: Option<PathBuf>,
+
+    /// Directory of `snapshot save --dir` whose newest snapshot is restored, instead of FILE.
+    #[arg(long, value_name = "DIR")]
+    pub dir: Option<PathBuf>,
 
     /// Directory for data; {data-dir}/{id} is created and must not exist.
     #[arg(long, env = "METASTORE_DATA_DIR", hide_env = true, value_name = "DIR")]
@@ -164,7 +168,7 @@ impl SnapshotCommand {
             Self::Verify(VerifyArgs { file, temp_dir, skip_hash_check, format }) => {
                 (format, Verify { file, temp_dir, skip_hash_check }.run()?)
             }
-            Self::Restore(args) => (args.format, args.into_restore().run()?),
+            Self::Restore(args) => (args.format, args.into_restore()?.run()?),
             Self::Import(ImportArgs { source, data_dir, wal_dir, format }) => {
                 (format, Import { source, wal_dir, data_dir }.run()?)
             }
@@ -198,14 +202,15 @@ impl SaveArgs {
 }
 
 impl RestoreArgs {
-    fn into_restore(self) -> Restore {
-        Restore {
-            file: self.file,
+    fn into_restore(self) -> Result<Restore, Fatal> {
+        let rotation = Rotation { dir: self.dir.unwrap_or_default(), keep: None };
+        Ok(Restore {
+            file: self.file.map_or_else(|| rotation.newest(), Ok)?,
             data_dir: self.data_dir,
             id: self.id,
             cluster: self.cluster,
             skip_hash_check: self.skip_hash_check,
             revisions: Revisions { bump: self.bump_revision, mark_compacted: self.mark_compacted },
-        }
+        })
     }
 }

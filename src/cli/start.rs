@@ -14,7 +14,7 @@ use crate::{
     config::Config,
     error::Fatal,
     logging,
-    node::{MemberDir, check_not_restoring, stored_member_id},
+    node::{MemberDir, check_not_restoring, replacement, stored_member_id},
     run::{self, RootPassword},
     snapshot::EtcdDir,
     storage::{own_files::RAFT, private},
@@ -70,7 +70,10 @@ pub(super) fn find_member(config: &mut Config) -> Result<(), Fatal> {
     }
     dir.settle()?;
     let root = config.data_dir.display();
-    match stored_member_id(&dir.data())? {
+    let assigned = replacement::finish_setting_aside(&dir.data())?;
+    match stored_member_id(&dir.data())?.or(assigned) {
+        // Its flags still have the id from before its replacement.
+        Some(id) if assigned == Some(id) => {}
         Some(id) if config.id == id || config.id == 1 => config.id = id,
         Some(id) => {
             return Err(Fatal::new(

@@ -84,7 +84,8 @@ impl Config {
                 remedy,
             ));
         }
-        if self.join && self.cluster.len() == 1 {
+        // A member that was admitted has stored whom to ask.
+        if self.join && self.cluster.len() == 1 && self.directory_id.is_none() {
             return Err(Fatal::new(
                 "--join is given, but --cluster lists no other member",
                 "list the running members and this one, as id=url",

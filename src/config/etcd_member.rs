@@ -18,8 +18,6 @@ pub struct EtcdMember {
     pub dir: PathBuf,
     /// Members of the new cluster, at the first start of one of them.
     pub founders: Option<Members>,
-    /// Whether the start removes all other members.
-    pub force_new_cluster: bool,
     /// Whether membership changes that endanger the quorum are refused.
     pub strict_reconfig_check: bool,
     /// Maximum number of learners.

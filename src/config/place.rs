@@ -31,11 +31,9 @@ pub(super) fn node_dir(data_dir: &Path, id: u64) -> PathBuf {
     if has_member(&numbered) {
         return numbered;
     }
+    let has_id = |dir: &Path| ["member-id", "assigned-id"].iter().any(|it| dir.join(it).exists());
     let moved = [member_data(&numbered), member_data(data_dir)];
-    moved
-        .into_iter()
-        .find(|dir| has_member(dir) || dir.join("member-id").exists())
-        .unwrap_or(numbered)
+    moved.into_iter().find(|dir| has_member(dir) || has_id(dir)).unwrap_or(numbered)
 }
 
 /// Returns a text for an error message, with control characters escaped and quotes unchanged.

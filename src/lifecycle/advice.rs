@@ -2,7 +2,7 @@
 //!
 //! None of them advises deleting data: only the operator knows whether another copy exists.
 
-use super::{Mark, Report};
+use super::{Damage, Mark, Report};
 use crate::{error::Fatal, machine, raftlog::DurableState};
 
 /// Remedy for a member whose id the cluster knows with other data.
@@ -14,7 +14,7 @@ const KEEP: &str = "keep its data directory, which may hold writes that the othe
     reads and `snapshot save` show its state)";
 
 /// Ways to continue from a single member.
-const RECOVER: &str = "restore its snapshot, or start it as etcd with --force-new-cluster";
+const RECOVER: &str = "restore its snapshot, or start it once with --force-new-cluster";
 
 /// Returns an id as its users write it: in hexadecimal if it was derived as in etcd.
 pub(super) fn name(id: u64) -> String {
@@ -206,6 +206,79 @@ pub(super) fn not_added(id: u64, url: &str, member: &Report) -> String {
         text += &format!("; members added but not yet started: {}", newcomers.join(", "));
     }
     text
+}
+
+pub(super) fn removed_and_applying(id: u64) -> String {
+    format!("member {} was removed; it joins again once a quorum runs (--auto-replace)", name(id))
+}
+
+pub(super) fn older_copy_and_applying(older_copy: &Fatal) -> String {
+    format!(
+        "{}; this member replaces itself once a quorum runs without it; otherwise recover from the \
+         member with the newest data ({RECOVER})",
+        older_copy.what
+    )
+}
+
+pub(super) fn no_quorum_to_join(witness: &Report, damage: Option<&Damage>) -> String {
+    let what = damage.map_or("this member has no data", |damage| &damage.what);
+    format!(
+        "{what}; it joins once a quorum runs, but the cluster of {} has none; start its other \
+         members; if their data are lost too, recover from the member with the newest data \
+         ({RECOVER}); to found an empty cluster instead, stop all members, and start them without data",
+        place(witness)
+    )
+}
+
+pub(super) fn majority_lost() -> String {
+    format!(
+        "too many members have lost their data for a quorum; keep this member's data directory, and \
+         recover from the member with the newest data ({RECOVER}); the members without data then \
+         join by themselves"
+    )
+}
+
+pub(super) fn two_clusters(one: &Report, other: &Report) -> String {
+    format!(
+        "{} and {} belong to different clusters; stop the wrong one, or take it off this member's list",
+        place(one),
+        place(other)
+    )
+}
+
+pub(super) fn damaged_alone(damage: &Damage) -> String {
+    format!(
+        "{}; this member replaces itself once it reaches a quorum of its cluster; keep its data \
+         directory; if there are no other members, restore a back-up",
+        damage.what
+    )
+}
+
+pub(super) fn damaged_rival(peer: &Report) -> String {
+    format!(
+        "the data of this member are damaged, and {} has another log; keep the data directory, which \
+         may hold writes that the others lack; move it away to let this member join them",
+        place(peer)
+    )
+}
+
+pub(super) fn no_leader_to_ask() -> String {
+    "joining: waiting for a leader that supports --auto-replace".to_owned()
+}
+
+pub(super) fn not_admitted(why: &str) -> String {
+    format!("this member cannot join under a new id yet: {why}; keep its data, if it has any")
+}
+
+pub(super) fn too_many_copies(count: usize) -> String {
+    format!(
+        "this member has set {count} copies aside that may hold writes which its cluster lacks; keep \
+         those that you need elsewhere, move the directories `replaced-…` away, and start it again"
+    )
+}
+
+pub(super) fn admitted(former: u64, id: u64) -> String {
+    format!("the cluster has admitted member {} under the new id {}", name(former), name(id))
 }
 
 #[cfg(test)]

@@ -37,7 +37,10 @@ impl Lifecycle {
         let running = survey.running(Some(founders.cluster_id));
         let fits = |peer: &Report| peer.lineage.fits(&own.lineage);
         if running.clone().any(|peer| fits(peer) && peer.has_removed(self.options.id)) {
-            return effects.push(Effect::Refuse(advice::removed_before(self.options.id)));
+            return match self.options.applicant.is_some() && self.replicated.is_some() {
+                true => self.leave(effects),
+                false => effects.push(Effect::Refuse(advice::removed_before(self.options.id))),
+            };
         }
 
         // A leftover member is no obstacle to a founder whose own side works.
@@ -60,8 +63,9 @@ impl Lifecycle {
         if self.withdrawal.is_some() {
             return;
         }
+        let needs_all = self.is_homeless() && !mutant!(FoundWithoutAll);
         if !running.clone().any(fits)
-            && let Some(absent) = absent_founders(&own, survey)
+            && let Some(absent) = absent_founders(&own, survey, needs_all)
         {
             return effects
                 .push(Effect::Warn(format!("the cluster is forming: waiting for {absent}")));
@@ -95,6 +99,7 @@ impl Lifecycle {
                 }
                 Step::Found(record) => {
                     let identity = self.identity(machine::cluster_id(&record));
+                    self.lineage.adopt(&machine::founding_members(&record));
                     effects.push(Effect::FoundUnanimously(identity, record));
                     return self.run(effects);
                 }
@@ -247,18 +252,19 @@ impl Lifecycle {
         }
     }
 
-    /// Returns the reports from the URLs in the flags that come from members of a cluster.
-    fn listed_reports<'a>(&self, survey: &'a Survey) -> Vec<(String, &'a Report)> {
-        let others = self.options.listed.iter().filter(|entry| entry.id != self.options.id);
+    /// Returns the reports from the flags' URLs and the contacts that come from members of a cluster.
+    pub(super) fn listed_reports<'a>(&self, survey: &'a Survey) -> Vec<(String, &'a Report)> {
+        let listed = self.options.listed.iter().chain(&self.contacts);
+        let others = listed.filter(|entry| entry.id != self.options.id);
         others.filter_map(|it| Some((it.url.clone(), survey.running_at(&it.url)?))).collect()
     }
 
     /// Returns whether a peer's side has had this member's id with other data, or has removed it.
-    fn is_known_otherwise(&self, peer: &Report, survey: &Survey) -> bool {
+    pub(super) fn is_known_otherwise(&self, peer: &Report, survey: &Survey) -> bool {
         let id = self.options.id;
         let own = mutant!(DisownBinding, self.bootstrap.agreement().incarnation, 0);
         survey.side_of(peer).any(|peer| {
-            peer.has_removed(id) || peer.lineage.incarnation(id).is_some_and(|bound| bound != own)
+            peer.has_removed(id) || peer.incarnation_of(id).is_some_and(|bound| bound != own)
         })
     }
 
@@ -280,12 +286,16 @@ impl Lifecycle {
 
     fn renew(&mut self, effects: &mut Vec<Effect>) {
         let incarnation = self.draw();
+        self.renew_as(incarnation, effects);
+    }
+
+    pub(super) fn renew_as(&mut self, incarnation: u64, effects: &mut Vec<Effect>) {
         self.bootstrap.renew(incarnation);
         self.lineage = Lineage::of_member(self.options.id, incarnation);
         effects.push(Effect::StoreAgreement(self.bootstrap.agreement().clone()));
     }
 
-    fn store_lineage(&mut self, members: &Members, effects: &mut Vec<Effect>) {
+    pub(super) fn store_lineage(&mut self, members: &Members, effects: &mut Vec<Effect>) {
         self.lineage.adopt(members);
         effects.push(Effect::StoreLineage(self.lineage.clone()));
     }
@@ -303,8 +313,9 @@ fn silence<'a>(survey: &'a Survey, url: &str) -> &'a str {
     survey.answer(url).and_then(Result::err).map_or("it is starting", |failure| &failure.why)
 }
 
-/// Returns the founders that do not count and why, unless a majority agrees with this one.
-fn absent_founders(own: &Report, survey: &Survey) -> Option<String> {
+/// Returns the founders that do not count and why, unless enough agree with this one: all of them
+/// if `needs_all`, and otherwise a majority.
+fn absent_founders(own: &Report, survey: &Survey, needs_all: bool) -> Option<String> {
     let founders = own.members();
     let mut agreed = BTreeSet::from([own.hello.member_id]);
     let mut absent = BTreeSet::new();
@@ -340,5 +351,6 @@ fn absent_founders(own: &Report, survey: &Survey) -> Option<String> {
     }
     let voters = machine::conf_state(founders).voters;
     let count = voters.iter().filter(|id| agreed.contains(id)).count();
-    (count <= voters.len() / 2).then(|| Vec::from_iter(absent).join(", "))
+    let needed = if needs_all { voters.len() } else { voters.len() / 2 + 1 };
+    (count < needed).then(|| Vec::from_iter(absent).join(", "))
 }

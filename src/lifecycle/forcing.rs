@@ -51,7 +51,10 @@ impl Lifecycle {
         let former: Vec<_> = entries(self.members()).filter(|entry| entry.id != id).collect();
         self.mark(Mark::Forcing, effects);
         self.remember(former.into_iter(), effects);
+        let forced = forced_members(own.members(), &identity, "", &forks);
         effects.push(Effect::Force(identity, forks));
+        // With its former lineage, a damaged member would take the former members for its side.
+        self.store_lineage(&forced, effects);
         // `Forcing` is the greatest mark, so it goes last.
         effects.extend(std::mem::take(&mut self.marks).into_iter().map(Effect::Unmark));
         self.run(effects);

@@ -138,6 +138,13 @@ impl Lineage {
         self.disputes(other).next().is_none()
     }
 
+    /// Returns whether the log of this lineage surely continues that of an earlier one. Lineages of
+    /// unrelated clusters may fit too, but have no incarnation in common.
+    pub(super) fn continues(&self, earlier: &Self) -> bool {
+        let is_shared = |key: &u64| ![ORIGIN, FORK].contains(key) && self.0.contains_key(key);
+        self.fits(earlier) && earlier.0.keys().any(is_shared)
+    }
+
     /// Returns whether the two have the same origin.
     pub(super) fn shares_origin(&self, other: &Self) -> bool {
         self.disputes(other).all(|key| key != ORIGIN)

@@ -21,26 +21,41 @@
 //!    for good. A start is refused only if the member has not taken part since, and stores nothing.
 //! 4. No message advises giving up data that may be the only copy. Any copy can be forced.
 //! 5. An interrupted start can be repeated with the same flags: effects are durable in their order.
+//!
+//! With `--auto-replace`, a member without usable data asks the leader for a place under a new id:
+//!
+//! 6. An identity whose data are lost never takes part again.
+//! 7. A member is replaced only while a sound quorum runs without it, no other member is joining,
+//!    and the applicant is the process at its URL.
+//! 8. Data are set aside only once a quorum has all their committed entries, and deleted only once
+//!    newer data of the same cluster are set aside. Damaged data of unknown lineage are set aside
+//!    too, but never deleted.
+//! 9. Members found a cluster only if all listed ones are there, and none knows of a cluster.
 
+mod admission;
 mod advice;
 mod bootstrap;
 mod first_start;
 mod forcing;
+mod healing;
+mod interface;
 mod lineage;
 mod standing;
 mod survey;
 
-use std::{collections::BTreeSet, mem::discriminant, sync::Arc};
+use std::{collections::BTreeSet, mem::discriminant};
 
 use crate::{
     config::{ClusterEntry, is_https},
-    error::Fatal,
     machine,
-    proto::{self, FoundingHello, FoundingRecord, Identity, JoinResponse, Member, Members},
-    raftlog::{Agreement, DurableState, FOUNDING_POSITION, PeerStates},
+    proto::{self, FoundingHello, FoundingRecord, Identity, Member, Members},
+    raftlog::FOUNDING_POSITION,
 };
 
+pub use admission::{ASSIGNED_IDS, AdmissionStep, Admissions, Evidence};
 pub use forcing::forced_members;
+pub use healing::{Applicant, Damage};
+pub use interface::{Effect, Event, Mark, Options, Plan, Replicated, Stored};
 pub use lineage::{Forks, Lineage};
 pub use survey::{Report, Survey, Unanswered};
 
@@ -49,136 +64,6 @@ use standing::Rivalry;
 
 /// Maximum number of contacts, and of callers. Anybody at the peer port can add one.
 const MAX_CONTACTS: usize = 32;
-
-/// Way in which a member without data gets into a cluster.
-#[derive(Debug, Clone, PartialEq)]
-pub enum Plan {
-    /// Found a cluster once all listed members agree. Its id follows from their incarnations.
-    Unanimous,
-    /// Found the cluster of these members once a majority of them agrees.
-    Majority(Members),
-    /// Join the running cluster of the listed members.
-    Join,
-}
-
-/// Settings of one start.
-#[derive(Debug, Clone)]
-pub struct Options {
-    /// This member's id.
-    pub id: u64,
-    /// Members that the flags list.
-    pub listed: Vec<ClusterEntry>,
-    /// Way into a cluster, if the member has no data.
-    pub plan: Plan,
-    /// Whether to make this member the only one.
-    pub force: bool,
-    /// Random number, from which new incarnations and forks follow.
-    pub seed: u64,
-}
-
-/// Durable fact about this member, which its log may lack.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Mark {
-    /// The log of its side has removed it.
-    Removed,
-    /// Its side was founded without data while the cluster existed. It could otherwise serve an
-    /// empty store whenever that cluster lacks a quorum.
-    FoundedTwice,
-    /// The force with this fork has replaced its side, which could otherwise elect a leader again.
-    Superseded(u64),
-    /// A force is under way, so that the log may have commits that no quorum has made.
-    Forcing,
-}
-
-/// Durable state of a member outside of its log.
-#[derive(Debug, Clone, Default, PartialEq)]
-pub struct Stored {
-    /// Its incarnation, and its promises to other founders.
-    pub agreement: Agreement,
-    /// Incarnations that it has heard of.
-    pub lineage: Lineage,
-    /// Members to survey that its state does not list: those of the cluster that it is joining,
-    /// those that its force has removed, and its rivals.
-    pub contacts: Vec<ClusterEntry>,
-    /// Facts that keep it from serving.
-    pub marks: BTreeSet<Mark>,
-}
-
-/// Summary of the log and the state of a member that belongs to a cluster.
-#[derive(Debug, Clone)]
-pub struct Replicated {
-    /// Id of the cluster.
-    pub cluster_id: u64,
-    /// Applied members; none until a joining member has its first snapshot.
-    pub members: Arc<Members>,
-    /// Index of the last applied entry.
-    pub applied_index: u64,
-    /// Term, vote and last entry on this member's disk.
-    pub durable_state: DurableState,
-    /// The same, as the other members have reported it.
-    pub peer_states: Arc<PeerStates>,
-}
-
-/// Input of a [`Lifecycle`].
-#[derive(Debug, Clone)]
-pub enum Event {
-    /// The process has read its disk. This is the first event.
-    Started,
-    /// Everyone that [`Lifecycle::to_ask`] named has answered or failed to.
-    Surveyed(Survey),
-    /// These founders have answered [`Effect::AskToDecline`] with a promise.
-    Declined(FoundingRecord, BTreeSet<u64>),
-    /// The member at this URL has answered [`Effect::AskToBind`], or failed to.
-    BindAnswered(String, Result<JoinResponse, String>),
-    /// A member with this cluster id has called from this URL.
-    Called(u64, String),
-    /// This peer has refused a stream, because it knows that this member has had this state.
-    Outdated(u64, DurableState),
-    /// The log of this leader contradicts an entry that this member has committed.
-    Contradicted(u64),
-    /// This member has applied its own removal.
-    Removed,
-}
-
-/// Output of a [`Lifecycle`]. The driver carries effects out in their order. Those up to `Force`
-/// must be durable before the next effect, and before any peer gets an answer.
-#[derive(Debug, Clone, PartialEq)]
-pub enum Effect {
-    /// Replace [`Stored::agreement`].
-    StoreAgreement(Agreement),
-    /// Replace [`Stored::lineage`].
-    StoreLineage(Lineage),
-    /// Replace [`Stored::contacts`].
-    StoreContacts(Vec<ClusterEntry>),
-    /// Add to [`Stored::marks`], in place of a mark of the same kind.
-    Mark(Mark),
-    /// Remove from [`Stored::marks`].
-    Unmark(Mark),
-    /// Store the first state of the cluster of this record, and then the identity.
-    FoundUnanimously(Identity, FoundingRecord),
-    /// Store the first state of the cluster of these members, and then the identity.
-    FoundByMajority(Identity, Members),
-    /// Store an empty state, and then the identity.
-    Join(Identity),
-    /// Commit and apply the whole log, and then store the [`forced_members`] and the identity.
-    Force(Identity, Forks),
-    /// Start raft, suspended if [`Lifecycle::doubt`] says so.
-    Run,
-    /// Ask each of these founders to decline the record.
-    AskToDecline(FoundingRecord, BTreeSet<(u64, String)>),
-    /// Ask the member at this URL to bind this incarnation to this member's id.
-    AskToBind(String, u64),
-    /// Pass the members that a peer of the same side knows to the transport.
-    Learn(Members),
-    /// Say what the start waits for.
-    Wait(String),
-    /// Say what an operator may have to mend.
-    Warn(String),
-    /// End the start with an error.
-    Refuse(Fatal),
-    /// End the process, because this member was removed.
-    Leave,
-}
 
 /// Decides whether and when a member takes part in a cluster.
 #[derive(Debug, Clone)]
@@ -203,12 +88,26 @@ pub struct Lifecycle {
     /// sight: the only witness of a lost disk may be down for a moment.
     withdrawal: Option<String>,
     rivalry: Option<Rivalry>,
+    copies: Vec<(String, Lineage)>,
+    /// Random number by which a leader recognizes this process at its URL.
+    ticket: u64,
+    /// Whether the data are an older copy, or those of a removed member that is to come back.
+    is_outdated: bool,
+    /// Whether this member has had a leader in this start.
+    has_served: bool,
+    /// Lineage of the leader that this member has last asked for admission in this start.
+    asked: Option<Lineage>,
 }
 
 impl Lifecycle {
     /// Continues from the content of the disk.
-    pub fn new(options: Options, stored: Stored, replicated: Option<Replicated>) -> Self {
-        let Stored { agreement, lineage, contacts, marks } = stored;
+    pub fn new(mut options: Options, stored: Stored, replicated: Option<Replicated>) -> Self {
+        let Stored { agreement, lineage, contacts, marks, copies } = stored;
+        // Contacts and damage are both proof that a cluster exists.
+        let knows_cluster = |it: &Applicant| it.damage.is_some() || !contacts.is_empty();
+        if options.applicant.as_ref().is_some_and(knows_cluster) {
+            options.plan = Plan::Join;
+        }
         // A lineage without data, or of another incarnation, is the rest of an abandoned attempt.
         let own = Lineage::of_member(options.id, agreement.incarnation);
         let is_current = replicated.is_some() && lineage.includes(&own);
@@ -224,6 +123,11 @@ impl Lifecycle {
             callers: BTreeSet::new(),
             withdrawal: None,
             rivalry: None,
+            copies,
+            ticket: options.seed.max(1),
+            is_outdated: false,
+            has_served: false,
+            asked: None,
             options,
         };
         if let Some(replicated) = replicated {
@@ -235,6 +139,7 @@ impl Lifecycle {
     /// Takes the present log and state. The driver calls this before any other method.
     pub fn observe(&mut self, replicated: Replicated) {
         self.lineage.adopt(&replicated.members);
+        self.has_served |= replicated.has_leader;
         self.replicated = Some(replicated);
     }
 
@@ -245,14 +150,16 @@ impl Lifecycle {
             Event::Surveyed(survey) => self.decide(&survey, effects),
             Event::Declined(record, declined) => self.leave_record(&record, &declined, effects),
             Event::BindAnswered(url, answer) => self.finish_joining(&url, answer, effects),
+            Event::AdmissionAnswered(answer) => self.take_admission(answer, effects),
             Event::Called(cluster_id, url) => {
-                if self.cluster_id() == Some(cluster_id) && self.callers.len() < MAX_CONTACTS {
+                let is_of_interest = self.cluster_id() == Some(cluster_id) || self.is_homeless();
+                if is_of_interest && self.callers.len() < MAX_CONTACTS {
                     self.callers.insert(url);
                 }
             }
             Event::Outdated(peer, known) => {
                 if let Some(older_copy) = self.older_copy(peer, &known) {
-                    self.withdraw(older_copy.to_string(), effects);
+                    self.withdraw_outdated(&older_copy, effects);
                 }
             }
             Event::Contradicted(leader) => self.withdraw(advice::other_log(leader), effects),
@@ -264,8 +171,24 @@ impl Lifecycle {
         self.surveys = self.surveys.saturating_add(1);
         if let Some(cluster_id) = self.cluster_id().filter(|_| self.needs_force()) {
             self.force(cluster_id, survey, effects);
-        } else if self.marks.contains(&Mark::Removed) {
-            effects.push(Effect::Leave);
+        } else if self.is_homeless() {
+            if self.keeps_id(survey, effects) {
+                self.follow_plan(survey, effects);
+            }
+        } else {
+            self.follow_plan(survey, effects);
+            self.heal(survey, effects);
+        }
+        // A caller may be the only way to the cluster of a member without data.
+        if !self.is_homeless() {
+            self.callers.clear();
+        }
+    }
+
+    /// Founds, joins, or reviews the standing of a member with data.
+    fn follow_plan(&mut self, survey: &Survey, effects: &mut Vec<Effect>) {
+        if self.marks.contains(&Mark::Removed) {
+            self.leave(effects);
         } else if let Some(founders) = self.founders() {
             self.found_by_majority(&founders, survey, effects);
         } else if self.replicated.is_some() {
@@ -275,7 +198,6 @@ impl Lifecycle {
         } else {
             self.found_unanimously(survey, effects);
         }
-        self.callers.clear();
     }
 
     /// Returns why this member must neither take part in raft nor acknowledge anything, with a
@@ -289,6 +211,7 @@ impl Lifecycle {
         let is_listed = |url: &String| self.listed_urls().contains(url);
         !self.runs
             || self.doubt().is_some()
+            || self.wants_admission()
             || !self.contacts.is_empty()
             || !self.callers.iter().all(is_listed)
     }
@@ -299,11 +222,14 @@ impl Lifecycle {
         let contacts = self.contacts.iter().map(|contact| contact.url.clone());
         let mut urls = self.listed_urls();
         urls.extend(flags.chain(contacts).chain(self.callers.iter().cloned()));
-        for report in survey.running(self.cluster_id()) {
+        for report in survey.running(self.cluster_id().filter(|_| !self.is_homeless())) {
             urls.extend(report.members().members.iter().flat_map(Member::peer_urls));
         }
         // A report can end this member. So in a cluster with TLS it must come with a certificate.
-        let listed = self.listed_urls();
+        let listed = match &self.options.applicant {
+            Some(applicant) if self.is_homeless() => applicant.peer_urls.iter().cloned().collect(),
+            _ => self.listed_urls(),
+        };
         if !listed.is_empty() && listed.iter().all(|url| is_https(url)) {
             urls.retain(|url| is_https(url));
         }
@@ -318,6 +244,9 @@ impl Lifecycle {
         hello.lineage = self.lineage.to_string();
         if self.withdrawal.is_some() || !self.marks.is_empty() {
             hello.incarnation = 0;
+        }
+        if self.wants_admission() {
+            hello.ticket = self.ticket;
         }
         if let Some(founders) = self.founders() {
             hello.members = Some(founders);
@@ -403,7 +332,8 @@ impl Lifecycle {
             Some(own) => own.peer_urls(),
             None => {
                 let own = self.options.listed.iter().filter(|entry| entry.id == id);
-                own.map(|entry| entry.url.clone()).collect()
+                let advertised = self.options.applicant.iter().flat_map(|it| &it.peer_urls);
+                own.map(|entry| &entry.url).chain(advertised).cloned().collect()
             }
         }
     }
@@ -448,6 +378,10 @@ impl Lifecycle {
 
     fn run(&mut self, effects: &mut Vec<Effect>) {
         if !std::mem::replace(&mut self.runs, true) {
+            if self.options.applicant.is_some() {
+                // It tells whose data these are, should they be damaged.
+                effects.push(Effect::StoreLineage(self.lineage.clone()));
+            }
             effects.push(Effect::Run);
         }
     }

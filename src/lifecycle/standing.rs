@@ -41,9 +41,25 @@ impl Lifecycle {
         }
     }
 
+    /// Ends a member that was removed. One that heals itself asks for a new place instead, unless
+    /// an operator has removed it while it served.
     pub(super) fn leave(&mut self, effects: &mut Vec<Effect>) {
         self.mark(Mark::Removed, effects);
-        effects.push(Effect::Leave);
+        if self.options.applicant.is_none() || (self.has_served && self.asked.is_none()) {
+            return effects.push(Effect::Leave);
+        }
+        self.is_outdated = true;
+        self.withdraw(advice::removed_and_applying(self.options.id), effects);
+    }
+
+    /// Withdraws because the data are an older copy.
+    pub(super) fn withdraw_outdated(&mut self, older_copy: &Fatal, effects: &mut Vec<Effect>) {
+        self.is_outdated = true;
+        let why = match self.options.applicant {
+            Some(_) => advice::older_copy_and_applying(older_copy),
+            None => older_copy.to_string(),
+        };
+        self.withdraw(why, effects);
     }
 
     /// Decides whether this member may take part, and starts raft at the first call.
@@ -75,7 +91,7 @@ impl Lifecycle {
 
     /// Withdraws if a peer knows that this member has had more on its disk: it could vote twice in
     /// a term, and lacks entries that it has confirmed. Returns a refusal instead if the member is
-    /// only starting, and its side works without it.
+    /// only starting, does not heal itself, and its side works without it.
     pub(super) fn check_older_copy(
         &mut self,
         survey: &Survey,
@@ -88,10 +104,10 @@ impl Lifecycle {
                 let known = PeerStates::from(peer.hello.peer_states.clone()?);
                 Some((peer, self.older_copy(peer.hello.member_id, known.of(self.options.id)?)?))
             })?;
-        if !self.runs && survey.has_quorum(witness, None) {
+        if !self.runs && self.options.applicant.is_none() && survey.has_quorum(witness, None) {
             return Some(older_copy);
         }
-        self.withdraw(older_copy.to_string(), effects);
+        self.withdraw_outdated(&older_copy, effects);
         None
     }
 

@@ -40,6 +40,17 @@ impl Report {
         self.hello.incarnation == 0
     }
 
+    /// Returns whether the member belongs to no cluster, or has withdrawn from it.
+    pub(super) fn has_no_part(&self) -> bool {
+        self.hello.cluster_id == 0 || self.has_withdrawn()
+    }
+
+    /// Returns the incarnation that the member knows for an id. A full lineage lacks the newest.
+    pub(super) fn incarnation_of(&self, id: u64) -> Option<u64> {
+        let bound = machine::member(self.members(), id).map(|member| member.incarnation);
+        self.lineage.incarnation(id).or(bound.filter(|bound| *bound != 0))
+    }
+
     /// Returns whether the member's log has removed the member `id`. An interrupted force may have
     /// applied a removal that no quorum has committed, so a withdrawn member does not count.
     pub(super) fn has_removed(&self, id: u64) -> bool {
@@ -124,6 +135,12 @@ impl Survey {
     /// Returns the reports that fit this one.
     pub(super) fn side_of(&self, member: &Report) -> impl Iterator<Item = &Report> + Clone {
         self.running(None).filter(|report| report.is_on_side_of(member))
+    }
+
+    /// Returns the members on this one's side that take themselves for the leader, with their URLs.
+    pub(super) fn leaders_of(&self, member: &Report) -> impl Iterator<Item = (&String, &Report)> {
+        let reports = self.0.iter().filter_map(|(url, answer)| Some((url, answer.as_ref().ok()?)));
+        reports.filter(|(_, report)| report.hello.is_leader && report.is_on_side_of(member))
     }
 
     /// Returns whether a majority of the voters on a member's side has answered, or is `asker`.

@@ -26,12 +26,7 @@ const PAUSE: Duration = Duration::from_millis(200);
 /// # Errors
 /// When the file cannot be read or is damaged.
 pub fn stored_member_id(dir: &Path) -> Result<Option<u64>, Fatal> {
-    let Some(text) = Marker::MEMBER_ID.read(dir)? else { return Ok(None) };
-    let path = Marker::MEMBER_ID.path(dir);
-    match u64::from_str_radix(text.trim(), 16) {
-        Ok(id) if id != 0 => Ok(Some(id)),
-        _ => Err(Fatal::corrupt(format!("{} holds no member id", path.display()))),
-    }
+    Marker::MEMBER_ID.read_id(dir)
 }
 
 /// Stores the id of the member in a data directory, atomically and durably.

@@ -18,8 +18,14 @@ pub(super) struct Marker(&'static str);
 impl Marker {
     /// The member's id in hexadecimal, because neither the flags nor the path contain it.
     pub const MEMBER_ID: Self = Self("member-id");
+    /// The id in hexadecimal that the cluster has assigned, in place of that of the flags.
+    pub const ASSIGNED_ID: Self = Self("assigned-id");
+    /// Description of damage, from the start that found it to the next one.
+    pub const DAMAGED: Self = Self("damaged");
     /// Incarnations of the members; see [`Lineage`](crate::lifecycle::Lineage).
     pub const LINEAGE: Self = Self("lineage");
+    /// The same for data that are set aside, whose own file may be missing or damaged.
+    pub const COPY_LINEAGE: Self = Self("replaced-lineage");
     /// Ids and URLs of members that the state does not list.
     pub const CONTACTS: Self = Self("contacts");
     /// Exists once the member knows of its removal, which its own log may lack.
@@ -48,6 +54,15 @@ impl Marker {
     pub fn parse<T>(self, dir: &Path, parse: fn(&str) -> Option<T>) -> Result<T, Fatal> {
         let parsed = parse(&self.read(dir)?.unwrap_or_default());
         parsed.ok_or_else(|| Fatal::corrupt(format!("{} is damaged", self.path(dir).display())))
+    }
+
+    /// Returns the hexadecimal id in the file, if that exists.
+    pub fn read_id(self, dir: &Path) -> Result<Option<u64>, Fatal> {
+        let Some(text) = self.read(dir)? else { return Ok(None) };
+        match u64::from_str_radix(text.trim(), 16) {
+            Ok(id) if id != 0 => Ok(Some(id)),
+            _ => Err(Fatal::corrupt(format!("{} holds no member id", self.path(dir).display()))),
+        }
     }
 
     pub fn write(self, dir: &Path, line: &str) -> Result<(), Fatal> {

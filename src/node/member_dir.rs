@@ -19,7 +19,7 @@
 //! | `{data-dir}/{id}` | metastore's own command line and restore | as a whole |
 //! | `member/snap/db` | `etcdutl snapshot restore` | converted in `metastore.converting` |
 
-mod step;
+pub(super) mod step;
 #[cfg(test)]
 mod tests;
 
@@ -33,7 +33,10 @@ use rustix::{
     io::Errno,
 };
 
-use super::{data_dir::DataDir, etcd_member::stored_member_id, start::restored::create_complete};
+use super::{
+    data_dir::DataDir, etcd_member::stored_member_id, markers::Marker,
+    start::restored::create_complete,
+};
 use crate::{
     config::{MEMBER, member_data, stored_members},
     error::Fatal,
@@ -114,7 +117,8 @@ impl MemberDir {
         ids.retain(|id| {
             // Somebody's copy of a member may have a date as its name.
             let dir = self.root.join(id.to_string());
-            let is_copy = matches!(stored_member_id(&dir), Ok(Some(stored)) if stored != *id);
+            let own = Marker::ASSIGNED_ID.read_id(&dir).ok().flatten().unwrap_or(*id);
+            let is_copy = matches!(stored_member_id(&dir), Ok(Some(stored)) if stored != own);
             holds_member(&dir) && !is_copy
         });
         ids
@@ -212,7 +216,8 @@ impl MemberDir {
             self.converting()
         } else if let Some(id) = numbered.first() {
             let source = self.root.join(id.to_string());
-            steps.push(Step::StoreId(source.clone(), *id));
+            let id = Marker::ASSIGNED_ID.read_id(&source)?.unwrap_or(*id);
+            steps.push(Step::StoreId(source.clone(), id));
             steps.push(Step::CreateFile(source.join(URL_FROM_FLAGS)));
             source
         } else if is_flat {
@@ -353,7 +358,7 @@ fn is_filled(dir: &Path) -> bool {
 
 /// Takes the lock of a member's raft database, so that no files move away from a running member.
 /// RocksDB locks the whole file `LOCK` with `fcntl` (`env/fs_posix.cc`: `LockOrUnlock`).
-fn lock_database(dir: &Path) -> Result<Option<File>, Fatal> {
+pub(super) fn lock_database(dir: &Path) -> Result<Option<File>, Fatal> {
     let path = dir.join(RAFT).join("LOCK");
     let file = match File::options().write(true).open(&path) {
         Ok(file) => file,

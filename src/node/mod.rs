@@ -20,6 +20,8 @@
 //! | `corruption` | stops serving while the CORRUPT alarm names this member |
 //! | `overview` | collects the members' reports about themselves |
 //! | `service` | answers the calls of peers |
+//! | `admission` | admits members that heal themselves |
+//! | [`replacement`] | the files of a member that heals itself |
 //! | `lease` | runs the lease keeper |
 //! | `watch` | runs the watch hub |
 //! | `check` | compares the members' state hashes |
@@ -30,6 +32,7 @@
 //! | `member_dir` | the directory `member` of etcd's command line, and the moves into it |
 //! | `closing` | ends long-lived streams before a shutdown |
 
+mod admission;
 mod applied;
 mod apply_thread;
 mod check;
@@ -46,6 +49,7 @@ mod member_dir;
 mod overview;
 mod poller;
 mod raft_task;
+pub mod replacement;
 mod role;
 mod running;
 mod service;
@@ -102,6 +106,7 @@ pub use start::{
 pub use users::Enforcement;
 pub use watch::control::{MAX_WATCH_STREAMS, WatchControl, WatchNotices};
 
+use admission::AdmissionDesk;
 use closing::StreamShutdown;
 use data_dir::DataDir;
 use handle::{NodeState, Phase};
@@ -118,6 +123,10 @@ const HAND_OVER_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Maximum time that a shutdown waits for the threads to finish their writes.
 const THREADS_TIMEOUT: Duration = Duration::from_millis(1500);
+
+/// Reason that a node gives to clients while it [rests](Node::rest).
+pub const REMOVED: &str =
+    "this member was removed from the cluster; stop it, or start it again to let it join anew";
 
 /// A running node. Dropping it does not stop it; [`Node::shutdown`] does.
 pub struct Node {
@@ -144,6 +153,7 @@ pub(crate) struct Parts {
     metrics: Metrics,
     logger: Logger,
     lifecycle: Arc<Driver>,
+    admissions: Arc<AdmissionDesk>,
     /// Accepts the connections of peers, with or without TLS.
     acceptor: Acceptor,
     /// Stops the raft task, and after it the threads.
@@ -171,14 +181,7 @@ impl Node {
         let acceptor = Acceptor::for_peers(&config, &logger)?;
         let connector = acceptor.connector(&config)?;
         acceptor.start_monitor(&metrics)?;
-        let data_dir = DataDir::open(config.node_dir())?.with_budget(storage_budget(&config));
-        let raft = data_dir.open_raft()?;
-        let recovered = Recovered::read(&raft)?;
-        // Before anything is deleted: a log that lost its beginning would look
-        // like that of a member that was never started.
-        Watermark::check(&data_dir.watermark(), &recovered)?;
-        check_identity(&config, &recovered)?;
-        data_dir.sweep(recovered.live_state.as_deref())?;
+        let (data_dir, raft, recovered) = open_log(&config)?;
         slog::info!(logger, "Starting with RocksDB persistent storage";
             "data" => config.node_dir().display().to_string());
 
@@ -205,16 +208,19 @@ impl Node {
         };
         let disk = Disk {
             dir: config.node_dir(),
+            id: config.id,
             data_dir: data_dir.clone(),
             raft: raft.clone(),
             opened: None,
         };
         let lifecycle = Driver::new(&config, disk, recovered, handle.clone(), logger.clone())?;
         let removed = lifecycle.removed.subscribe();
+        let client = PeerClient::with_connector(connect_timeout, connector)?;
         let parts = Arc::new(Parts {
             handle: handle.clone(),
             clients: clients.clone(),
-            client: PeerClient::with_connector(connect_timeout, connector)?,
+            admissions: Arc::new(AdmissionDesk::new(&config, client.clone(), logger.clone())),
+            client,
             data_dir,
             tokens: Tokens::new(config.users.token_ttl),
             raft,
@@ -272,8 +278,18 @@ impl Node {
 
     /// Stops the node. Waits a limited time until its pending writes are on disk.
     pub async fn shutdown(self) {
+        self.halt(Phase::Stopping).await;
+    }
+
+    /// Stops a node that was removed from its cluster. Its API goes on, and tells clients so.
+    pub async fn rest(&self) {
+        self.halt(Phase::Forming(REMOVED.to_owned())).await;
+        slog::warn!(self.parts.logger, "{REMOVED}");
+    }
+
+    async fn halt(&self, phase: Phase) {
         self.close_streams();
-        self.handle.shared.phase.send_replace(Phase::Stopping);
+        self.handle.shared.phase.send_replace(phase);
         self.parts.cancel.cancel();
         self.parts.stop.cancel();
         let threads = std::mem::take(&mut *self.parts.threads.lock());
@@ -363,6 +379,7 @@ impl Parts {
             handle: self.handle.clone(),
             data_dir: self.data_dir.clone(),
             lifecycle: Arc::clone(&self.lifecycle),
+            admissions: Arc::clone(&self.admissions),
             metrics: self.metrics.clone(),
         });
         let options = ServerOptions {
@@ -394,6 +411,20 @@ impl Parts {
     fn timing(&self) -> Timing {
         Timing { heartbeat: self.config.heartbeat_interval, election: self.config.election_timeout }
     }
+}
+
+/// Opens the data directory and the raft database, and deletes the leftovers of a crash.
+fn open_log(config: &Config) -> Result<(DataDir, RocksEngine, Recovered), Fatal> {
+    let root = replacement::databases_dir(config)?;
+    let data_dir = DataDir::open(root)?.with_budget(storage_budget(config));
+    let raft = data_dir.open_raft()?;
+    let recovered = Recovered::read(&raft)?;
+    // Before anything is deleted: a log that lost its beginning would look
+    // like that of a member that was never started.
+    Watermark::check(&data_dir.watermark(), &recovered)?;
+    check_identity(config, &recovered)?;
+    data_dir.sweep(recovered.live_state.as_deref())?;
+    Ok((data_dir, raft, recovered))
 }
 
 /// Returns the memory, open files and disk space that the databases may use.

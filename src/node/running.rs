@@ -187,6 +187,7 @@ impl Parts {
             max_replication_bytes: queue_bytes,
             catchup_entries: self.config.snapshot_catchup_entries,
             protocol: machine.protocol(),
+            leader_priority: self.config.leader_priority,
             guards_removals: self
                 .config
                 .etcd_member

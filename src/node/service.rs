@@ -6,6 +6,7 @@ use futures_util::future::{BoxFuture, FutureExt as _};
 use raft::eraftpb::Message;
 
 use super::{
+    admission::AdmissionDesk,
     data_dir::DataDir,
     handle::{Handle, Phase},
     start::driver::Driver,
@@ -16,8 +17,9 @@ use crate::{
     machine,
     metrics::Metrics,
     proto::{
-        BindIncarnation, ForwardRequest, ForwardResponse, FoundingHello, FoundingRecord,
-        JoinRequest, JoinResponse, Members, Progress, command::Op, join_response::Refusal, outcome,
+        Admission, Application, BindIncarnation, ForwardRequest, ForwardResponse, FoundingHello,
+        FoundingRecord, JoinRequest, JoinResponse, Members, Progress, command::Op,
+        join_response::Refusal, outcome,
     },
     transport::{Directory, Dismissal, Joined, PeerService},
 };
@@ -27,6 +29,7 @@ pub(super) struct Service {
     pub handle: Handle,
     pub data_dir: DataDir,
     pub lifecycle: Arc<Driver>,
+    pub admissions: Arc<AdmissionDesk>,
     pub metrics: Metrics,
 }
 
@@ -45,6 +48,7 @@ impl PeerService for Service {
         if let Some(Joined { directory, .. }) = self.joined() {
             hello.reached_urls.extend(directory.peers());
             hello.reached_urls.retain(|id, _| directory.connected_for(*id).is_some());
+            hello.is_leader = self.handle.leadership().leader_id == hello.member_id;
         }
         hello
     }
@@ -88,6 +92,15 @@ impl PeerService for Service {
                 }
                 Err(refusal) => JoinResponse { refusal: refusal.into(), members: None },
             }
+        }
+        .boxed()
+    }
+
+    fn admit(&self, application: Application, has_certificate: bool) -> BoxFuture<'_, Admission> {
+        async move {
+            let admitted =
+                self.admissions.admit(&self.handle, &self.lifecycle, application, has_certificate);
+            admitted.await.unwrap_or_else(|refusal| Admission { refusal, ..Admission::default() })
         }
         .boxed()
     }

@@ -110,6 +110,18 @@ impl Stop {
         *self.starting.lock() = None;
     }
 
+    /// Lets further signals end the process at once, because a restart would lose them. Returns
+    /// whether one has arrived already.
+    pub fn leave_to_the_system(&self) -> bool {
+        for signal in [libc::SIGTERM, libc::SIGINT, libc::SIGHUP] {
+            if !is_ignored(signal) {
+                // SAFETY: the default action needs no handler, and nothing depends on tokio's.
+                unsafe { libc::signal(signal, libc::SIG_DFL) };
+            }
+        }
+        self.signal.borrow().is_some()
+    }
+
     /// Waits for the first signal after the start and returns its name.
     pub async fn told(&self) -> &'static str {
         let mut signal = self.signal.subscribe();

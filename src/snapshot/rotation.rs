@@ -60,6 +60,20 @@ impl Rotation {
         Ok(report)
     }
 
+    /// Returns the path of the newest snapshot.
+    ///
+    /// # Errors
+    /// Fails if the directory cannot be read or holds no snapshot.
+    pub fn newest(&self) -> Result<PathBuf, Fatal> {
+        check_path("--dir", &self.dir)?;
+        let names = self.names().map_err(|cause| self.unusable(&cause))?;
+        let newest = names.into_iter().filter(|name| is_own(name)).max().ok_or_else(|| {
+            let what = format!("{} holds no file of `snapshot save --dir`", self.dir.display());
+            Fatal::new(what, "name another --dir, or a file")
+        })?;
+        Ok(self.dir.join(newest))
+    }
+
     /// Locks the directory, so that no command deletes the file that another is writing.
     fn lock(&self) -> Result<File, Fatal> {
         let opened = create_directory(&self.dir).and_then(|()| File::open(&self.dir));

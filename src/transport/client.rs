@@ -22,7 +22,8 @@ use crate::{
         tls::{self, Connector, Lapse},
     },
     proto::{
-        FoundingHello, FoundingRecord, Identity, JoinRequest, JoinResponse, Members, Progress,
+        Admission, Application, FoundingHello, FoundingRecord, Identity, JoinRequest, JoinResponse,
+        Members, Progress,
     },
     raftlog::DurableState,
     version::Versions,
@@ -201,6 +202,19 @@ impl PeerClient {
         let body = request.encode_to_vec();
         let request = self.http.post(format!("{url}/raft/join")).timeout(JOIN_TIMEOUT).body(body);
         answer(request, None).await
+    }
+
+    /// Asks the leader for a place in its cluster.
+    ///
+    /// # Errors
+    /// Fails if no usable answer arrives within ten seconds.
+    pub async fn apply(
+        &self,
+        url: &str,
+        application: &Application,
+    ) -> Result<Admission, CallError> {
+        let request = self.http.post(format!("{url}/raft/admission")).timeout(JOIN_TIMEOUT);
+        answer(request.body(application.encode_to_vec()), None).await
     }
 
     /// Returns the members that the peer `to` has applied. `durable_state` is the durable state of this

@@ -42,8 +42,8 @@ use raft::eraftpb::Message;
 
 use crate::{
     proto::{
-        ForwardRequest, ForwardResponse, FoundingHello, FoundingRecord, JoinRequest, JoinResponse,
-        Progress,
+        Admission, Application, ForwardRequest, ForwardResponse, FoundingHello, FoundingRecord,
+        JoinRequest, JoinResponse, Progress,
     },
     raftlog::DurableState,
 };
@@ -102,6 +102,12 @@ pub trait PeerService: Send + Sync + 'static {
 
     /// Binds a new member's incarnation to its id.
     fn join(&self, request: JoinRequest) -> BoxFuture<'_, JoinResponse>;
+
+    /// Gives an applicant a place in the cluster, or says why not. `has_certificate` is whether it
+    /// has shown a verified one.
+    fn admit(&self, _application: Application, _has_certificate: bool) -> BoxFuture<'_, Admission> {
+        Box::pin(std::future::ready(Admission::default()))
+    }
 
     /// Takes over a complete and durable snapshot image in `dir`, together with its `MsgSnapshot`
     /// in `message`. Completes once the message is queued for raft. After an error the caller

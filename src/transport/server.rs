@@ -1,8 +1,9 @@
 //! Request handlers of the peer port.
 //!
-//! `Server::admit` guards every handler that can reach raft, except `join`, with which a new member
-//! introduces itself. `admit` accepts a request only from a member of this cluster, with the
-//! incarnation that is bound to its id, and only if the request is meant for this member.
+//! `Server::admit` guards every handler that can reach raft, except `admission` and `join`, with
+//! which a new member introduces itself. `admit` accepts a request only from a member of this
+//! cluster, with the incarnation that is bound to its id, and only if the request is meant for this
+//! member.
 
 mod snapshots;
 
@@ -26,7 +27,7 @@ use parking_lot::Mutex;
 use raft::eraftpb::MessageType;
 use slog::{Logger, debug, warn};
 use tokio::{
-    sync::{Semaphore, mpsc},
+    sync::{Semaphore, SemaphorePermit, mpsc},
     time::{self, MissedTickBehavior},
 };
 use tokio_util::sync::CancellationToken;
@@ -46,12 +47,15 @@ use crate::{
         identity::TlsIdentity,
         throttle::{LOG_INTERVAL, Throttle},
     },
-    proto::{ForwardBatch, ForwardRequest, FoundingRecord, JoinRequest},
+    proto::{Application, ForwardBatch, ForwardRequest, FoundingRecord, JoinRequest},
     raftlog::DurableState,
 };
 
 /// Maximum size of the body of a short call, other than a forwarded request.
 const MAX_CALL_BYTES: usize = 1 << 20;
+
+/// Maximum size of an application, whose URLs every member stores.
+const MAX_APPLICATION_BYTES: usize = 4 << 10;
 
 /// Timeout for receiving the body of a short call.
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -100,6 +104,7 @@ pub fn router(service: Arc<dyn PeerService>, client: PeerClient, options: Server
         .route("/raft/forward", post(forward))
         .route(forward_stream::PATH, post(forwards))
         .route(batches::PATH, post(forward_batch))
+        .route("/raft/admission", post(admission))
         .route("/raft/join", post(join))
         .route("/raft/founding", get(founding).post(decline))
         .route("/raft/founders", get(founders))
@@ -215,11 +220,16 @@ async fn forwards(State(server): ServerState, request: Request) -> Result<Body, 
     Ok(forward_stream::serve(service, &caller, directory, request.into_body(), &server.options))
 }
 
+async fn admission(State(server): ServerState, request: Request) -> Result<Response, Refusal> {
+    let _turn = server.joining_turn()?;
+    let tls = request.extensions().get::<TlsIdentity>();
+    let has_certificate = tls.is_some_and(|tls| tls.has_certificate);
+    let application: Application = decode(request, MAX_APPLICATION_BYTES).await?;
+    Ok(encode(&server.service.admit(application, has_certificate).await))
+}
+
 async fn join(State(server): ServerState, request: Request) -> Result<Response, Refusal> {
-    let Ok(_turn) = server.joining.try_acquire() else {
-        let why = "too many members are joining at once";
-        return Err(Refusal::new(StatusCode::SERVICE_UNAVAILABLE, why));
-    };
+    let _turn = server.joining_turn()?;
     let request: JoinRequest = decode(request, MAX_CALL_BYTES).await?;
     if request.member_id == 0 || request.incarnation == 0 {
         let why = "a member id and an incarnation are required";
@@ -235,10 +245,7 @@ async fn founding(State(server): ServerState) -> Response {
 /// Gives the same answer as [`founding`], once the promise is on disk. Members of earlier versions
 /// do not support this call and the next one. They answer 405 and 404.
 async fn decline(State(server): ServerState, request: Request) -> Result<Response, Refusal> {
-    let Ok(_turn) = server.joining.try_acquire() else {
-        let why = "too many founders are asking at once";
-        return Err(Refusal::new(StatusCode::SERVICE_UNAVAILABLE, why));
-    };
+    let _turn = server.joining_turn()?;
     let record: FoundingRecord = decode(request, MAX_CALL_BYTES).await?;
     let service = Arc::clone(&server.service);
     match tokio::task::spawn_blocking(move || service.decline(&record)).await {
@@ -267,6 +274,11 @@ async fn progress(State(server): ServerState, headers: HeaderMap) -> Result<Resp
 }
 
 impl Server {
+    fn joining_turn(&self) -> Result<SemaphorePermit<'_>, Refusal> {
+        let why = "too many members are founding or joining at once";
+        self.joining.try_acquire().map_err(|_| Refusal::new(StatusCode::SERVICE_UNAVAILABLE, why))
+    }
+
     /// Answers a member's question on a blocking thread, because heartbeats share this runtime.
     async fn answer_aside<M: prost::Message + 'static>(
         self: Arc<Self>,

@@ -48,7 +48,11 @@ pub fn config(id: u64, cluster: &[ClusterEntry], dir: &TempDir) -> Config {
     Config {
         id,
         cluster: cluster.to_vec(),
+        directory_id: None,
         join: false,
+        force_new_cluster: false,
+        healing: None,
+        leader_priority: 1,
         etcd_member: None,
         host: "127.0.0.1".to_owned(),
         port: 1,

@@ -1,5 +1,7 @@
 //! Everything that operators and networks do to machines.
 
+use std::time::Duration;
+
 use metastore::{
     lifecycle::{Mark, Options, Plan},
     machine,
@@ -10,6 +12,9 @@ use super::world::{Data, Disk, World, listed, url};
 
 /// Number of rounds in which every doubt ends or begins, and every start gets as far as it can.
 const SETTLING_ROUNDS: usize = 6;
+
+/// Time that each of those rounds takes.
+const ROUND_TIME: Duration = Duration::from_secs(4);
 
 /// Action on one machine. Those that change its disk or its flags end with a start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,6 +34,10 @@ pub enum Action {
     /// Adds it to a cluster under a new id, with an empty disk.
     Add,
     Remove,
+    /// Makes its data unreadable.
+    Damage,
+    /// Raises the CORRUPT alarm for it.
+    Accuse,
 }
 
 impl Action {
@@ -44,9 +53,28 @@ impl Action {
         Self::Add,
         Self::Remove,
     ];
+
+    /// Actions on machines with `--auto-replace`, which add themselves.
+    pub const HEALING: [Self; 10] = [
+        Self::Start,
+        Self::Stop,
+        Self::Cut,
+        Self::Wipe,
+        Self::PutBack,
+        Self::Restore,
+        Self::Force,
+        Self::Remove,
+        Self::Damage,
+        Self::Accuse,
+    ];
 }
 
 impl World {
+    /// Returns the actions that are tried in this world.
+    pub fn actions(&self) -> [Action; 10] {
+        if self.heals() { Action::HEALING } else { Action::ALL }
+    }
+
     /// Carries out an action. Returns `false` if it is impossible or changes nothing.
     pub fn act(&mut self, action: Action, at: usize) -> bool {
         let is_possible = match action {
@@ -56,6 +84,11 @@ impl World {
                 return true;
             }
             Action::Remove => return self.remove(at),
+            Action::Accuse => return self.accuse(at),
+            Action::Damage => {
+                let disk = &mut self.machines[at].disk;
+                disk.data.take().map(|data| disk.damaged = Some(data)).is_some()
+            }
             Action::Start => self.machines[at].process.is_none(),
             Action::Wipe => {
                 std::mem::take(&mut self.machines[at].disk).stored.agreement.incarnation != 0
@@ -81,6 +114,7 @@ impl World {
     /// Lets the processes survey and write until nothing changes any more.
     pub fn settle(&mut self) {
         for _ in 0..SETTLING_ROUNDS {
+            self.now += ROUND_TIME;
             for at in self.all() {
                 if self.machines[at].has_crashed {
                     self.start(at);
@@ -102,7 +136,8 @@ impl World {
         let mut lasts = up.map(|at| {
             let last = self.data(at).filter(|_| self.takes_part(at))?.log.last()?;
             let is_settled = |member: &Member| !member.learner && member.incarnation != 0;
-            last.members.members.iter().all(is_settled).then_some(last.serial)
+            let is_sound = last.alarms.alarms.is_empty();
+            (is_sound && last.members.members.iter().all(is_settled)).then_some(last.serial)
         });
         lasts.next().is_none_or(|first| first.is_some() && lasts.all(|last| last == first))
     }
@@ -159,7 +194,9 @@ impl World {
             {
                 let listed = listed(&self.data_mut(leader).members());
                 let machine = &mut self.machines[at];
-                machine.flags = Options { id, listed, plan: Plan::Join, force: false, seed: 0 };
+                let plan = Plan::Join;
+                machine.flags =
+                    Options { id, listed, plan, force: false, applicant: None, seed: 0 };
                 machine.disk = Disk::default();
                 return true;
             }
@@ -179,7 +216,7 @@ impl World {
     }
 
     /// Returns the id under which a member lists a machine.
-    fn listed_by(&self, member: usize, at: usize) -> Option<u64> {
+    pub fn listed_by(&self, member: usize, at: usize) -> Option<u64> {
         let members = self.data(member)?.members();
         members.members.iter().find(|member| member.peer_url == url(at)).map(|member| member.id)
     }

@@ -5,6 +5,8 @@
 //! actions. `make lifecycle` goes deeper than `make test`.
 
 mod actions;
+mod admission;
+mod healing;
 mod raft;
 mod rules;
 mod world;
@@ -22,7 +24,9 @@ use actions::Action;
 use world::World;
 
 /// Machines, founders, and whether all founders must agree.
-const SHAPES: [(usize, usize, bool); 6] =
+type Shape = (usize, usize, bool);
+
+const SHAPES: [Shape; 6] =
     [(3, 3, false), (3, 1, false), (5, 3, false), (5, 5, false), (3, 3, true), (4, 2, true)];
 
 /// Number of steps in a random walk.
@@ -40,7 +44,7 @@ fn grown(mut world: World) -> World {
     }
     world.settle();
     for at in world.founders.members.len()..world.machines.len() {
-        assert!(world.act(Action::Add, at));
+        assert!(world.act(if world.heals() { Action::Start } else { Action::Add }, at));
         world.settle();
     }
     let members = world.data_mut(0).members();
@@ -53,9 +57,12 @@ fn grown(mut world: World) -> World {
     world
 }
 
+fn empty((machines, founders, is_unanimous): Shape) -> World {
+    World::new(machines, founders, is_unanimous)
+}
+
 /// Returns the worlds to begin with: empty machines, a running cluster and a stopped one.
-fn beginnings((machines, founders, is_unanimous): (usize, usize, bool)) -> [World; 3] {
-    let empty = World::new(machines, founders, is_unanimous);
+fn beginnings(empty: World) -> [World; 3] {
     let running = grown(empty.clone());
     let mut stopped = running.clone();
     stopped.machines.iter_mut().for_each(|machine| machine.process = None);
@@ -75,6 +82,9 @@ fn check(world: &World) {
         world.settle();
         world.check();
     }
+    if world.heals() {
+        world.check_healing();
+    }
 }
 
 /// Runs a part of the model, and prints the steps that led to a failure.
@@ -89,7 +99,7 @@ fn traced<T>(run: impl FnOnce(&RefCell<Vec<String>>) -> T) -> T {
 /// Tries every action, and so on to a depth. Returns the number of worlds that it has checked.
 fn explore(before: &World, depth: u64, trace: &RefCell<Vec<String>>) -> u64 {
     let mut checked = 0;
-    for (action, at) in before.all().flat_map(|at| Action::ALL.map(|action| (action, at))) {
+    for (action, at) in before.all().flat_map(|at| before.actions().map(|action| (action, at))) {
         trace.borrow_mut().push(format!("{action:?} {at}"));
         let mut world = before.clone();
         if world.act(action, at) {
@@ -108,9 +118,19 @@ fn explore(before: &World, depth: u64, trace: &RefCell<Vec<String>>) -> u64 {
 
 #[test]
 fn the_rules_hold_in_every_order_of_actions() {
+    explore_all(&SHAPES, empty);
+}
+
+#[test]
+fn with_healing_the_rules_hold_in_every_order_of_actions() {
+    explore_all(&healing::SHAPES, healing::healing);
+}
+
+/// Explores each beginning of each shape. `make` returns the empty world of a shape.
+fn explore_all(shapes: &[Shape], make: fn(Shape) -> World) {
     let depth = setting("LIFECYCLE_DEPTH", 2);
-    for shape in SHAPES {
-        for (number, world) in beginnings(shape).iter().enumerate() {
+    for shape in shapes {
+        for (number, world) in beginnings(make(*shape)).iter().enumerate() {
             let checked = traced(|trace| {
                 trace.borrow_mut().push(format!("beginning {number} of {shape:?}"));
                 explore(world, depth, trace)
@@ -150,7 +170,8 @@ fn step(world: &mut World, dice: &mut ChaCha8Rng) -> String {
             "Settle"
         }
         _ => {
-            let action = Action::ALL[dice.random_range(0..Action::ALL.len())];
+            let actions = world.actions();
+            let action = actions[dice.random_range(0..actions.len())];
             world.act(action, at);
             return format!("{action:?} {at}");
         }
@@ -160,7 +181,17 @@ fn step(world: &mut World, dice: &mut ChaCha8Rng) -> String {
 
 #[test]
 fn the_rules_hold_on_random_walks() {
-    let beginnings: Vec<World> = SHAPES.into_iter().flat_map(beginnings).collect();
+    walk(&SHAPES, empty);
+}
+
+#[test]
+fn with_healing_the_rules_hold_on_random_walks() {
+    walk(&healing::SHAPES, healing::healing);
+}
+
+/// Takes random walks from each beginning of each shape.
+fn walk(shapes: &[Shape], make: fn(Shape) -> World) {
+    let beginnings: Vec<World> = shapes.iter().flat_map(|shape| beginnings(make(*shape))).collect();
     let walks = setting("LIFECYCLE_WALKS", 2_000);
     let mut sound = 0;
     for seed in 0..walks {

@@ -6,14 +6,14 @@ use std::sync::Arc;
 use metastore::{
     lifecycle::Event,
     machine,
-    proto::{JoinResponse, Member, Members, join_response::Refusal},
+    proto::{Alarms, JoinResponse, Member, Members, join_response::Refusal},
 };
 
 use super::world::{Entry, World, machine_at, url};
 
 impl World {
     /// Opens a stream as the peer port does. Returns whether the member `id` reads it.
-    fn open_stream(&mut self, from: usize, to: usize, id: u64) -> bool {
+    pub fn open_stream(&mut self, from: usize, to: usize, id: u64) -> bool {
         if !self.reaches(from, to) || !self.takes_part(from) {
             return false;
         }
@@ -63,14 +63,32 @@ impl World {
         peers.filter(|(at, _)| self.takes_part(*at) && length(*at) <= length(leader)).collect()
     }
 
+    /// Returns whether a member may take itself for the leader. Not each of those can commit.
+    pub fn may_lead(&self, at: usize) -> bool {
+        self.data(at).filter(|_| self.takes_part(at)).is_some_and(|data| {
+            let members = data.members();
+            machine::member(&members, data.identity.member_id).is_some_and(|own| !own.learner)
+        })
+    }
+
     /// Lets a member try to lead, and to commit an entry that changes the members like this.
     /// Returns whether it acknowledges the entry.
     pub fn commit(&mut self, leader: usize, change: impl FnOnce(&mut Members)) -> bool {
+        self.commit_with_alarms(leader, |members, _| change(members))
+    }
+
+    /// Like [`commit`](Self::commit), for an entry that may change the alarms too.
+    pub fn commit_with_alarms(
+        &mut self,
+        leader: usize,
+        change: impl FnOnce(&mut Members, &mut Alarms),
+    ) -> bool {
         let Some(data) = self.data(leader).filter(|_| self.takes_part(leader)) else {
             return false;
         };
         let own = data.identity.member_id;
         let mut members = Members::clone(&data.members());
+        let mut alarms = Alarms::clone(&data.alarms());
         let voters = machine::conf_state(&members).voters;
         let followers = self.followers(leader, &members);
         let votes = 1 + followers.iter().filter(|(_, member)| !member.learner).count();
@@ -94,9 +112,13 @@ impl World {
             }
         }
         let removed_before = members.removed_ids.len();
-        change(&mut members);
+        change(&mut members, &mut alarms);
         let removed = members.removed_ids.get(removed_before).copied();
-        log.push(Entry { serial: self.serial(), members: Arc::new(members) });
+        log.push(Entry {
+            serial: self.serial(),
+            members: Arc::new(members),
+            alarms: Arc::new(alarms),
+        });
         self.removals.extend(removed.map(|id| (id, log.clone())));
         self.replicate(leader, &group, &log, removed);
         true
@@ -113,6 +135,10 @@ impl World {
                 data.peer_states.learn(leader_id, &durable_state);
                 self.data_mut(leader).peer_states.learn(id, &durable_state);
             }
+            let members = self.data_mut(*at).members();
+            let now = self.now;
+            self.process_mut(*at).admissions.observe(&members, now);
+            self.process_mut(*at).has_leader = true;
             if removed == Some(id) {
                 self.deliver(*at, Event::Removed);
             }
@@ -131,6 +157,7 @@ impl World {
         self.commit(leader, |members| {
             for member in members.members.iter_mut().filter(|member| Some(member.id) == ready) {
                 member.learner = false;
+                member.promote_when_caught_up = false;
             }
         })
     }

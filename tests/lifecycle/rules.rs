@@ -1,4 +1,4 @@
-//! The five rules of `metastore::lifecycle`, checked against the disks and not against its reports.
+//! Rules 1 to 5 of `metastore::lifecycle`, checked against the disks and not against its reports.
 
 use metastore::{
     lifecycle::{Effect, Mark},
@@ -83,7 +83,7 @@ impl World {
     }
 
     /// Returns whether two members could run raft together.
-    fn are_allies(one: &Data, other: &Data) -> bool {
+    pub fn are_allies(one: &Data, other: &Data) -> bool {
         let agrees = |(id, incarnation)| other.met.get(id).is_none_or(|it| it == incarnation);
         one.identity.cluster_id == other.identity.cluster_id
             && (one.is_prefix_of(&other.log) || other.is_prefix_of(&one.log))

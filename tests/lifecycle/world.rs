@@ -4,16 +4,17 @@ use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     mem::discriminant,
     sync::Arc,
+    time::Duration,
 };
 
 use metastore::{
     config::ClusterEntry,
     lifecycle::{
-        Effect, Event, Lifecycle, Options, Plan, Replicated, Report, Stored, Survey, Unanswered,
-        forced_members,
+        Admissions, Damage, Effect, Event, Lifecycle, Options, Plan, Replicated, Report, Stored,
+        Survey, Unanswered, forced_members,
     },
     machine,
-    proto::{Identity, LogPosition, Member, Members},
+    proto::{Alarms, Identity, LogPosition, Member, Members},
     raftlog::{DurableState, PeerStates},
 };
 
@@ -27,6 +28,8 @@ pub struct Entry {
     pub serial: u64,
     /// Members after this entry.
     pub members: Arc<Members>,
+    /// Raised alarms after this entry.
+    pub alarms: Arc<Alarms>,
 }
 
 /// Log and state of a member.
@@ -47,7 +50,8 @@ impl Data {
     pub fn new(identity: Identity, founders: Option<Members>) -> Self {
         let first = founders.map(|founders| {
             let origin = founders.origin.first_chunk().copied().map(u64::from_be_bytes);
-            Entry { serial: origin.unwrap_or(founders.cluster_id), members: Arc::new(founders) }
+            let serial = origin.unwrap_or(founders.cluster_id);
+            Entry { serial, members: Arc::new(founders), alarms: Arc::default() }
         });
         Self {
             identity,
@@ -63,6 +67,10 @@ impl Data {
         self.log.last().map(|entry| Arc::clone(&entry.members)).unwrap_or_default()
     }
 
+    pub fn alarms(&self) -> Arc<Alarms> {
+        self.log.last().map(|entry| Arc::clone(&entry.alarms)).unwrap_or_default()
+    }
+
     /// Returns the durable state. Every entry has a term of its own.
     pub fn durable_state(&self) -> DurableState {
         let length = self.log.len() as u64;
@@ -74,13 +82,15 @@ impl Data {
         self.log.len() <= log.len() && self.log.iter().zip(log).all(|(a, b)| a.serial == b.serial)
     }
 
-    fn summary(&self) -> Replicated {
+    fn summary(&self, has_leader: bool) -> Replicated {
         Replicated {
             cluster_id: self.identity.cluster_id,
             members: self.members(),
             applied_index: self.log.len() as u64,
             durable_state: self.durable_state(),
             peer_states: Arc::new(self.peer_states.clone()),
+            has_leader,
+            is_marked_corrupt: machine::is_marked_corrupt(&self.alarms(), self.identity.member_id),
         }
     }
 }
@@ -89,6 +99,11 @@ impl Data {
 pub struct Disk {
     pub stored: Stored,
     pub data: Option<Data>,
+    /// Data that no process can open.
+    pub damaged: Option<Data>,
+    /// Data that are set aside, by their names.
+    pub copies: BTreeMap<String, Data>,
+    pub assigned_id: Option<u64>,
 }
 
 #[derive(Debug, Clone)]
@@ -96,6 +111,11 @@ pub struct Process {
     pub lifecycle: Lifecycle,
     /// Whether raft runs.
     pub runs: bool,
+    /// Whether it has taken part in a commit.
+    pub has_leader: bool,
+    pub admissions: Admissions,
+    /// Its last warning.
+    pub warning: String,
 }
 
 #[derive(Debug, Clone)]
@@ -113,6 +133,32 @@ pub struct Machine {
     pub has_crashed: bool,
 }
 
+impl Machine {
+    /// Returns the id with which it starts.
+    pub fn id(&self) -> u64 {
+        self.disk.assigned_id.unwrap_or(self.flags.id)
+    }
+
+    /// Returns the options of a start, and the part of the disk that it can read.
+    fn read(&self, seed: u64) -> (Options, Stored) {
+        let mut options = Options { id: self.id(), seed, ..self.flags.clone() };
+        let mut stored = self.disk.stored.clone();
+        if self.disk.assigned_id.is_some() {
+            options.plan = Plan::Join;
+            let own = options.listed.iter_mut().filter(|entry| entry.id == self.flags.id);
+            own.for_each(|entry| entry.id = self.id());
+        }
+        if let Some((applicant, data)) = options.applicant.as_mut().zip(self.disk.damaged.as_ref())
+        {
+            let lineage = stored.lineage.clone();
+            applicant.damage = Some(Damage { what: "a file is damaged".to_owned(), lineage });
+            stored.contacts.extend(listed(&data.members()));
+            stored.marks.clear();
+        }
+        (options, stored)
+    }
+}
+
 #[derive(Debug, Clone)]
 pub struct World {
     pub machines: Vec<Machine>,
@@ -125,6 +171,11 @@ pub struct World {
     /// Whether an older copy has voted because no witness was in reach. The manual lists that loss.
     /// Only raft's messages show it afterwards, so the model stops there.
     pub is_lost: bool,
+    /// Cluster ids, member ids and incarnations that have founded or joined a cluster.
+    pub identities: BTreeSet<(u64, u64, u64)>,
+    /// Value of `--auto-replace-limit`.
+    pub replacement_limit: usize,
+    pub now: Duration,
     serial: u64,
 }
 
@@ -159,8 +210,9 @@ impl World {
                     Plan::Join
                 }
             };
+            let id = member(at).id;
             Machine {
-                flags: Options { id: member(at).id, listed, plan, force: false, seed: 0 },
+                flags: Options { id, listed, plan, force: false, applicant: None, seed: 0 },
                 disk: Disk::default(),
                 process: None,
                 copy: None,
@@ -175,6 +227,9 @@ impl World {
             founders,
             removals: Vec::new(),
             is_lost: false,
+            identities: BTreeSet::new(),
+            replacement_limit: usize::MAX,
+            now: Duration::ZERO,
             serial: 100,
         }
     }
@@ -197,6 +252,10 @@ impl World {
         self.machines[at].disk.data.as_mut().expect("a member of a cluster")
     }
 
+    pub fn process_mut(&mut self, at: usize) -> &mut Process {
+        self.machines[at].process.as_mut().expect("a process")
+    }
+
     /// Returns whether a process on one machine reaches a process on the other.
     pub fn reaches(&self, from: usize, to: usize) -> bool {
         let is_up = |at: usize| self.machines[at].process.is_some();
@@ -212,9 +271,9 @@ impl World {
     /// Returns the lifecycle of a running process, after showing it the log and the state.
     pub fn lifecycle(&mut self, at: usize) -> &mut Lifecycle {
         let Machine { disk, process, .. } = &mut self.machines[at];
-        let lifecycle = &mut process.as_mut().expect("a process").lifecycle;
+        let Process { lifecycle, has_leader, .. } = process.as_mut().expect("a process");
         if let Some(data) = &disk.data {
-            lifecycle.observe(data.summary());
+            lifecycle.observe(data.summary(*has_leader));
         }
         lifecycle
     }
@@ -227,10 +286,15 @@ impl World {
         if machine.disk.stored.agreement.incarnation == 0 {
             machine.disk.stored.agreement.incarnation = seed;
         }
-        let options = Options { seed, ..machine.flags.clone() };
-        let replicated = machine.disk.data.as_ref().map(Data::summary);
-        let lifecycle = Lifecycle::new(options, machine.disk.stored.clone(), replicated);
-        machine.process = Some(Process { lifecycle, runs: false });
+        let (options, stored) = machine.read(seed);
+        let replicated = machine.disk.data.as_ref().map(|data| data.summary(false));
+        machine.process = Some(Process {
+            lifecycle: Lifecycle::new(options, stored, replicated),
+            runs: false,
+            has_leader: false,
+            admissions: Admissions::new(self.replacement_limit),
+            warning: String::new(),
+        });
         self.deliver(at, Event::Started);
         self.survey(at);
     }
@@ -252,8 +316,9 @@ impl World {
                     if let Some(cluster_id) = caller {
                         self.deliver(peer, Event::Called(cluster_id, url(at)));
                     }
-                    let peer = self.lifecycle(peer);
-                    answer = Ok(Report::new(peer.hello(), Some(peer.list())));
+                    let mut hello = self.lifecycle(peer).hello();
+                    hello.is_leader = self.may_lead(peer);
+                    answer = Ok(Report::new(hello, Some(self.lifecycle(peer).list())));
                 }
                 survey.add(peer_url, answer);
             }
@@ -285,18 +350,28 @@ impl World {
 
     fn carry_out(&mut self, at: usize, effect: Effect) {
         match effect {
-            Effect::Run => self.machines[at].process.as_mut().expect("a process").runs = true,
+            Effect::Run => self.process_mut(at).runs = true,
             Effect::Refuse(_) | Effect::Leave => self.machines[at].process = None,
-            Effect::Learn(_) | Effect::Wait(_) | Effect::Warn(_) => {}
+            Effect::Restart(_) => {
+                self.machines[at].process = None;
+                self.machines[at].has_crashed = true;
+            }
+            Effect::Warn(text) => self.process_mut(at).warning = text,
+            Effect::Learn(_) | Effect::Wait(_) => {}
+            Effect::AskForAdmission(host, application) => {
+                let ticket_at_url = self.lifecycle(at).hello().ticket;
+                let answer = self.admit(machine_at(&host), &application, ticket_at_url);
+                self.deliver(at, Event::AdmissionAnswered(answer));
+            }
             Effect::AskToBind(host, incarnation) => {
-                let answer = self.bind(machine_at(&host), self.machines[at].flags.id, incarnation);
+                let answer = self.bind(machine_at(&host), self.machines[at].id(), incarnation);
                 self.deliver(at, Event::BindAnswered(host, Ok(answer)));
             }
             Effect::AskToDecline(record, founders) => {
                 let mut declined = BTreeSet::new();
                 for (id, peer_url) in founders {
                     let peer = machine_at(&peer_url);
-                    let is_there = self.reaches(at, peer) && self.machines[peer].flags.id == id;
+                    let is_there = self.reaches(at, peer) && self.machines[peer].id() == id;
                     if is_there && self.decide(peer, |it, to| it.decline(&record, to)) == Some(true)
                     {
                         declined.insert(id);
@@ -327,7 +402,8 @@ impl World {
 
     fn write(&mut self, at: usize, effect: Effect) {
         let serial = self.serial();
-        let Disk { stored, data } = &mut self.machines[at].disk;
+        self.check_healing_effect(at, &effect);
+        let Disk { stored, data, damaged, copies, assigned_id } = &mut self.machines[at].disk;
         match effect {
             Effect::StoreAgreement(agreement) => stored.agreement = agreement,
             Effect::StoreLineage(lineage) => stored.lineage = lineage,
@@ -343,6 +419,17 @@ impl World {
             Effect::FoundByMajority(identity, founders) => {
                 *data = Some(Data::new(identity, Some(founders)));
             }
+            Effect::DeleteCopy(name) => {
+                stored.copies.retain(|(kept, _)| *kept != name);
+                copies.remove(&name);
+            }
+            Effect::SetAside(lineage) => {
+                copies.insert(serial.to_string(), data.take().or(damaged.take()).expect("data"));
+                let Stored { contacts, mut copies, .. } = std::mem::take(stored);
+                copies.push((serial.to_string(), lineage));
+                *stored = Stored { contacts, copies, ..Stored::default() };
+            }
+            Effect::AssignId(id) => *assigned_id = Some(id),
             Effect::Join(identity) => *data = Some(Data::new(identity, None)),
             Effect::Force(identity, forks) => {
                 let data = data.as_mut().expect("only data can be forced");
@@ -350,7 +437,7 @@ impl World {
                 let former = data.members();
                 let members = Arc::new(forced_members(&former, &data.identity, &url(at), &forks));
                 data.dismissed.extend(former.members.iter().cloned());
-                data.log.push(Entry { serial, members });
+                data.log.push(Entry { serial, members, alarms: data.alarms() });
                 data.is_older_copy = false;
             }
             other => panic!("{other:?} is not durable"),

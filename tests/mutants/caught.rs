@@ -73,6 +73,7 @@ const ONLY: &str = "MUTANTS";
 enum Check {
     Simulator,
     Lifecycle,
+    Healing,
     MachineModel,
     MachineScripts,
     ReplicaScripts,
@@ -85,9 +86,10 @@ enum Check {
 }
 
 impl Check {
-    const ALL: [Self; 11] = [
+    const ALL: [Self; 12] = [
         Self::Simulator,
         Self::Lifecycle,
+        Self::Healing,
         Self::MachineModel,
         Self::MachineScripts,
         Self::ReplicaScripts,
@@ -104,6 +106,7 @@ impl Check {
         match self {
             Self::Simulator => "simulator_runs_until_a_seed_fails",
             Self::Lifecycle => "lifecycle::the_rules_hold_in_every_order_of_actions",
+            Self::Healing => "lifecycle::healing::",
             Self::MachineModel => "machine_model::the_state_machine_in_memory_matches_the_model",
             Self::MachineScripts => "machine_scripts::",
             Self::ReplicaScripts => "replica_scripts::",
@@ -120,6 +123,7 @@ impl Check {
         match self {
             Self::Simulator => "simulator",
             Self::Lifecycle => "lifecycle",
+            Self::Healing => "healing",
             Self::MachineModel => "machine_model",
             Self::MachineScripts => "machine_scripts",
             Self::ReplicaScripts => "replica_scripts",
@@ -177,6 +181,11 @@ impl Check {
             | Mutant::RefuseForceBesideRival
             | Mutant::AbandonForce
             | Mutant::DisownBinding => Self::Lifecycle,
+            Mutant::KeepLostIdentity
+            | Mutant::DisplaceRunningMember
+            | Mutant::ReplaceWithoutQuorum
+            | Mutant::ReplaceTwoAtOnce
+            | Mutant::FoundWithoutAll => Self::Healing,
             Mutant::CorruptWithoutMajority => Self::Comparison,
             Mutant::ServeDespiteCorruption => Self::MarkedCorrupt,
             Mutant::AnswerBeforeApplied => Self::OwnWrites,

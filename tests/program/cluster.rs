@@ -8,6 +8,7 @@ mod deletions;
 mod durability;
 mod faults;
 mod founding;
+mod healing;
 mod identity;
 mod leadership;
 mod load;

@@ -7,6 +7,7 @@ mod directory;
 mod files;
 mod flags;
 mod forks;
+mod healing;
 mod health;
 mod imports;
 mod listeners;

@@ -297,3 +297,12 @@ async fn snapshot_can_be_saved_from_a_member_without_a_quorum() {
     report(&["snapshot", "save", path(&file), "--endpoint", &endpoint]);
     assert_eq!(status(&file)["revision"], 2);
 }
+
+#[test]
+fn a_restore_from_a_directory_without_snapshots_is_refused() {
+    let dir = tempfile::tempdir().expect("a directory");
+    std::fs::write(dir.path().join("other.db"), "").expect("write");
+    let dir = dir.path().to_str().expect("UTF-8");
+    let text = refusal(&["snapshot", "restore", "--dir", dir]);
+    assert!(text.contains("holds no file of `snapshot save --dir`"), "{text}");
+}

@@ -8,6 +8,13 @@
 
 use std::fmt;
 
+/// Remedy for damaged data.
+const DAMAGED: &str = "the data directory is damaged: remove this member and add it again under a \
+    new id if the others have a quorum; keep the directory";
+
+/// Remedy for a member that heals itself.
+const RESTART: &str = "start it again with the same options";
+
 /// Failure that stops the process, with a remedy for the operator.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fatal {
@@ -33,11 +40,22 @@ impl Fatal {
 
     /// Returns the failure for stored data that contradict themselves.
     pub fn corrupt(what: impl Into<String>) -> Self {
-        Self::new(
-            what,
-            "the data directory is damaged: remove this member and add it again under a new id if the \
-             others have a quorum; keep the directory",
-        )
+        Self::new(what, DAMAGED)
+    }
+
+    /// Returns the reason why a member has to start again in order to heal itself.
+    pub fn restart(why: impl Into<String>) -> Self {
+        Self::new(why, RESTART)
+    }
+
+    /// Returns whether this is the result of [`corrupt`](Self::corrupt).
+    pub fn is_damage(&self) -> bool {
+        self.remedy == DAMAGED
+    }
+
+    /// Returns whether this is the result of [`restart`](Self::restart).
+    pub fn is_restart(&self) -> bool {
+        self.remedy == RESTART
     }
 }
 

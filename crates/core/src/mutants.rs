@@ -146,6 +146,16 @@ mutants! {
     AbandonForce,
     /// A joining member takes the binding from its own interrupted start for another's.
     DisownBinding,
+    /// A member that has lost its data comes back with its former id and incarnation, and so votes.
+    KeepLostIdentity,
+    /// A member is replaced although it runs, because a second process has asked for that.
+    DisplaceRunningMember,
+    /// A member is replaced although the others have no quorum without it.
+    ReplaceWithoutQuorum,
+    /// A member is replaced while another one still copies the data.
+    ReplaceTwoAtOnce,
+    /// With `--auto-replace`, a majority of empty members founds a cluster while others are absent.
+    FoundWithoutAll,
 
     // Reads.
     /// The leader serves reads by its lease, without a confirmation of its leadership.

@@ -30,7 +30,7 @@ pub enum Membership {
     /// Remove a member for good.
     #[command(visible_alias = "rm")]
     Remove {
-        /// Id or name of the member.
+        /// Id, name, peer URL or host of the member.
         member: String,
         /// Do not ask.
         #[arg(short, long)]
@@ -38,12 +38,12 @@ pub enum Membership {
     },
     /// Give a learner a vote.
     Promote {
-        /// Id or name of the member.
+        /// Id, name, peer URL or host of the member.
         member: String,
     },
     /// Change the peer URL of a member.
     Update {
-        /// Id or name of the member.
+        /// Id, name, peer URL or host of the member.
         member: String,
         /// URL at which the other members reach it from now on.
         #[arg(value_parser = peer_url)]
@@ -51,7 +51,7 @@ pub enum Membership {
     },
     /// Replace a member that has lost its disk, and print the command that starts the new one.
     Replace {
-        /// Id or name of the member.
+        /// Id, name, peer URL or host of the member.
         member: String,
         /// Peer URL of the new member [default: that of the old one].
         #[arg(value_parser = peer_url)]
@@ -132,10 +132,17 @@ pub async fn list(client: &mut Client, mode: Mode) -> Result<Vec<Member>> {
 }
 
 fn find<'a>(members: &'a [Member], typed: &str) -> Result<&'a Member> {
-    let mut meant = members.iter().filter(|Member { id, name, .. }| {
+    let is_meant = |name: &str| !typed.is_empty() && name.eq_ignore_ascii_case(typed);
+    let is_named = |Member { id, name, .. }: &Member| {
         let names = [id_text(*id), id.to_string(), format!("{id:#x}"), name.clone()];
-        !typed.is_empty() && names.iter().any(|name| name.eq_ignore_ascii_case(typed))
-    });
+        names.iter().any(|name| is_meant(name))
+    };
+    // A member that has replaced itself has a new id, but the same URL.
+    let is_located = |member: &Member| {
+        member.peer_ur_ls.iter().any(|url| is_meant(url) || host_label(url).is_some_and(is_meant))
+    };
+    let by_name = members.iter().any(is_named);
+    let mut meant = members.iter().filter(|it| if by_name { is_named(it) } else { is_located(it) });
     let what = match (meant.next(), meant.next()) {
         (Some(member), None) => return Ok(member),
         (None, _) if members.iter().any(|member| format!("{:x}", member.id) == typed) => {
@@ -146,6 +153,12 @@ fn find<'a>(members: &'a [Member], typed: &str) -> Result<&'a Member> {
         _ => format!("several members are called `{typed}`"),
     };
     Err(Error::failed(what, "name an id from `metastore member list`"))
+}
+
+/// Returns the first label of a URL's host name, such as the name of a pod. An address has none.
+fn host_label(url: &str) -> Option<&str> {
+    let label = url.split_once("://")?.1.split(['.', ':']).next()?;
+    label.starts_with(|first: char| first.is_ascii_alphabetic()).then_some(label)
 }
 
 async fn remove(client: &mut Client, member: &Member, yes: bool) -> Result<()> {

@@ -13,6 +13,7 @@ use tonic::{Request, Response, Status};
 use super::{Etcd, status::Error};
 use crate::{
     config,
+    lifecycle::ASSIGNED_IDS,
     machine::member,
     proto::{
         self, AddMember, Members, PromoteMember, RemoveMember, SetPeerUrl,
@@ -209,11 +210,13 @@ fn describe(member: &proto::Member) -> Member {
     }
 }
 
-/// Returns the lowest id above all that were ever used.
+/// Returns the lowest id above all that were ever used, except those that the cluster has assigned
+/// by itself.
 fn next_id(members: &Members) -> u64 {
     let present = members.members.iter().map(|member| member.id);
     let removed = members.removed_ids.iter().copied();
-    present.chain(removed).max().map_or(1, |last| last.saturating_add(1))
+    let chosen = present.chain(removed).filter(|id| !ASSIGNED_IDS.contains(id));
+    chosen.max().map_or(1, |last| last.saturating_add(1))
 }
 
 /// Returns a hash of the URLs and the time, so that a member that is added again gets another id.
@@ -236,7 +239,7 @@ mod tests {
         let member = |id| proto::Member { id, ..proto::Member::default() };
         let mut members = Members { members: vec![member(1), member(3)], ..Members::default() };
         assert_eq!(next_id(&members), 4);
-        members.removed_ids = vec![2, 9];
+        members.removed_ids = vec![2, 9, ASSIGNED_IDS.start];
         assert_eq!(next_id(&members), 10);
         assert_eq!(next_id(&Members::default()), 1);
     }

@@ -9,7 +9,7 @@ use super::given::Given;
 use crate::{
     config::{ClusterEntry, Config, EtcdMember, is_unspecified, member_urls, split_url, url_like},
     error::Fatal,
-    node::{MemberDir, check_no_restore, main_address, stored_member_id},
+    node::{MemberDir, check_no_restore, main_address, replacement, stored_member_id},
     proto::Members,
     snapshot::EtcdDir,
 };
@@ -31,6 +31,11 @@ pub(super) fn identify(given: &mut Given, config: &mut Config) -> Result<(), Fat
         given.warnings.push(format!("moved the data of this member to {}", own.dir.display()));
     }
     config.cluster.clear();
+    if let Some(healing) = &mut config.healing {
+        healing.peer_urls = checked(PEER_URLS, &advertised(given, PEER_URLS, "listen-peer-urls"))?;
+    }
+    // Before the id is read, because it leaves with the data.
+    let assigned = replacement::finish_setting_aside(&own.dir)?;
     match stored_member_id(&own.dir)? {
         Some(id) => {
             config.id = id;
@@ -39,13 +44,15 @@ pub(super) fn identify(given: &mut Given, config: &mut Config) -> Result<(), Fat
                 config.cluster.extend(urls.into_iter().take(1).map(|url| ClusterEntry { id, url }));
             }
         }
+        // The flags are those of a former member, and `resume` puts the new id in their place.
+        None if assigned.is_some() => {}
         None => own.founders = first_start(given, config)?,
     }
     // Only now, because installers take `member` as the sign that a member has found its cluster.
     dir.keep_etcd_out()?;
     config.advertise_client_url = own.client_urls.first().cloned().unwrap_or_default();
     config.etcd_member = Some(own);
-    Ok(())
+    replacement::resume(config).map(drop)
 }
 
 fn settings(given: &mut Given, dir: &Path) -> Result<EtcdMember, Fatal> {
@@ -54,7 +61,6 @@ fn settings(given: &mut Given, dir: &Path) -> Result<EtcdMember, Fatal> {
         client_urls: client_urls(given)?,
         dir: dir.to_owned(),
         founders: None,
-        force_new_cluster: given.is_on("force-new-cluster"),
         strict_reconfig_check: given.is_on("strict-reconfig-check"),
         max_learners: given.number("max-learners").try_into().unwrap_or(usize::MAX),
     })
@@ -94,8 +100,10 @@ fn first_start(given: &Given, config: &mut Config) -> Result<Option<Members>, Fa
             return Err(Fatal::new(what, "write new or existing"));
         }
     };
+    // A member that heals itself gets its id when it is admitted.
+    let needs_id = config.join && config.healing.is_none();
     let Initial { own, members } =
-        if config.join { joining::find(&initial, config)? } else { initial };
+        if needs_id { joining::find(&initial, config)? } else { initial };
     config.id = own.id;
     for member in &members.members {
         let entries = member.peer_urls().into_iter().map(|url| ClusterEntry { id: member.id, url });

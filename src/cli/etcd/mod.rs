@@ -56,7 +56,7 @@ impl EtcdArgs {
     /// Runs the member until it stops. After a failure, ends the process with etcd's exit code.
     ///
     /// # Errors
-    /// Fails if the version or the help cannot be printed.
+    /// Fails if the version or the help cannot be printed, or if the member has to start again.
     pub fn run(self) -> Result<(), Fatal> {
         let environment = std::env::vars_os().filter_map(|(name, value)| {
             Some((name.into_string().ok()?, value.into_string().ok()?))
@@ -93,6 +93,7 @@ impl EtcdArgs {
         }
         match config.map(|(config, password)| start_logged(config, password, log.logger.clone())) {
             Ok(Ok(())) => Ok(()),
+            Ok(Err(fatal)) if fatal.is_restart() => Err(fatal),
             Ok(Err(fatal)) => log.fail(FAILED, &fatal.to_string()),
             Err(fatal) => log.fail(WRONG_FLAGS, &fatal.to_string()),
         }

@@ -58,6 +58,7 @@ pub(super) fn config(given: &mut Given, mut args: Args) -> Result<Config, Fatal>
     translate_retention(given, &mut args);
     translate_users(given, &mut args.users);
     args.web.cors = origins(given);
+    args.membership.force_new_cluster = given.is_on("force-new-cluster");
     if args.addresses.metrics_port.is_none() {
         given.ignore(&["metrics-host"], "without --metrics-port");
         args.addresses.metrics_host = None;

@@ -14,13 +14,14 @@ use crate::{
 
 /// Options that say who a member is and where it listens, each with etcd's flag for that. They do
 /// not count here: scripts set `ETCD_HOST`, `ETCD_PORT` and `ETCD_CLUSTER` for their own use.
-const REPLACED: [(&str, &str); 7] = [
+const REPLACED: [(&str, &str); 8] = [
     ("id", "name"),
     ("cluster", "initial-cluster"),
     ("join", "initial-cluster-state"),
     ("host", "listen-client-urls"),
     ("port", "listen-client-urls"),
     ("advertise-client-url", "advertise-client-urls"),
+    ("advertise-peer-url", "initial-advertise-peer-urls"),
     ("peer-host", "listen-peer-urls"),
 ];
 

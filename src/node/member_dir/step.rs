@@ -15,7 +15,7 @@ use crate::{
 
 /// Change of a data directory.
 #[derive(Debug, Clone)]
-pub(super) enum Step {
+pub(in crate::node) enum Step {
     /// Creates a directory with its parents.
     CreateDir(PathBuf),
     /// Creates an empty file.

@@ -8,13 +8,13 @@ use raft::{
     eraftpb::{ConfState, HardState},
 };
 
-use super::term::term_after_break;
+use super::{own_address::read_reached_urls, term::term_after_break};
 use crate::{
     config::ClusterEntry,
     error::Fatal,
     lifecycle::{Effect, Forks, Lineage, Mark, Replicated, Stored, forced_members},
     machine::{self, StateMachine},
-    node::{data_dir::DataDir, markers::Marker},
+    node::{data_dir::DataDir, markers::Marker, replacement},
     proto::Identity,
     raftlog::{self, Agreement, FOUNDING_POSITION, LogWriter, Persist, RaftLog, Recovered},
     storage::rocks::RocksEngine,
@@ -32,12 +32,15 @@ pub(in crate::node) struct Opened {
 
 impl Opened {
     pub fn summary(&self) -> Replicated {
+        let id = self.identity.member_id;
         Replicated {
             cluster_id: self.identity.cluster_id,
             members: self.machine.members(),
             applied_index: self.machine.position().index,
             durable_state: self.recovered.durable_state(),
             peer_states: Arc::new(self.recovered.peer_states.clone()),
+            has_leader: false,
+            is_marked_corrupt: machine::is_marked_corrupt(&self.machine.alarms(), id),
         }
     }
 }
@@ -46,6 +49,8 @@ impl Opened {
 pub(in crate::node) struct Disk {
     /// Directory of the markers.
     pub dir: PathBuf,
+    /// This member's id.
+    pub id: u64,
     pub data_dir: DataDir,
     pub raft: RocksEngine,
     /// `None` before the member belongs to a cluster, and once it runs.
@@ -56,12 +61,9 @@ impl Disk {
     /// Opens the state, if the member belongs to a cluster, and returns the rest. Draws the
     /// incarnation at the very first start.
     pub fn read(&mut self, recovered: Recovered) -> Result<Stored, Fatal> {
-        let incarnation = recovered.incarnation.unwrap_or_else(|| rand::random_range(1..u64::MAX));
-        if recovered.incarnation.is_none() {
-            raftlog::store_incarnation(&self.raft, incarnation)?;
-        }
         let mut stored = Stored {
-            agreement: Agreement::read(&self.raft, incarnation, &recovered)?,
+            agreement: self.read_agreement(&recovered)?,
+            copies: replacement::copies(&self.dir),
             lineage: Marker::LINEAGE.parse(&self.dir, Lineage::parse)?,
             contacts: Marker::CONTACTS.parse(&self.dir, parse_contacts)?,
             ..Stored::default()
@@ -74,6 +76,29 @@ impl Disk {
         stored.marks.extend(Marker::SUPERSEDED.read(&self.dir)?.map(fork).map(Mark::Superseded));
         self.open(recovered)?;
         Ok(stored)
+    }
+
+    /// Returns as much as can be read of a member with damaged data. The members that it has last
+    /// reached are its contacts.
+    pub fn read_damaged(&self, recovered: &Recovered) -> Result<Stored, Fatal> {
+        let mut contacts = Marker::CONTACTS.parse(&self.dir, parse_contacts).unwrap_or_default();
+        let reached = read_reached_urls(&DataDir::open(self.dir.clone())?);
+        contacts.extend(reached.into_iter().map(|(id, url)| ClusterEntry { id, url }));
+        Ok(Stored {
+            agreement: self.read_agreement(recovered)?,
+            lineage: Marker::LINEAGE.parse(&self.dir, Lineage::parse).unwrap_or_default(),
+            contacts,
+            copies: replacement::copies(&self.dir),
+            ..Stored::default()
+        })
+    }
+
+    fn read_agreement(&self, recovered: &Recovered) -> Result<Agreement, Fatal> {
+        let incarnation = recovered.incarnation.unwrap_or_else(|| rand::random_range(1..u64::MAX));
+        if recovered.incarnation.is_none() {
+            raftlog::store_incarnation(&self.raft, incarnation)?;
+        }
+        Agreement::read(&self.raft, incarnation, recovered)
     }
 
     /// Carries out an effect if it is a durable one. `own_url` is this member's peer URL.
@@ -93,6 +118,13 @@ impl Disk {
             }
             Effect::Mark(mark) => return marker(*mark).write(&self.dir, ""),
             Effect::Unmark(mark) => return marker(*mark).delete(&self.dir),
+            Effect::DeleteCopy(name) => return replacement::delete_copy(&self.dir, name),
+            Effect::SetAside(lineage) => {
+                return replacement::begin_setting_aside(&self.dir, self.id, lineage);
+            }
+            Effect::AssignId(id) => {
+                return Marker::ASSIGNED_ID.write(&self.dir, &format!("{id:x}"));
+            }
             Effect::FoundUnanimously(identity, record) => {
                 StateMachine::bootstrap(&self.data_dir.create_state(&first_state)?, record)?;
                 raftlog::found(&self.raft, identity, &first_state)?;

@@ -11,11 +11,15 @@ use super::disk::{Disk, Opened};
 use crate::{
     config::Config,
     error::Fatal,
-    lifecycle::{Effect, Event, Lifecycle, Options, Plan, Replicated},
+    lifecycle::{Applicant, Damage, Effect, Event, Lifecycle, Options, Plan, Replicated},
     node::{Handle, handle::Phase},
     raftlog::Recovered,
     transport::Dismissal,
 };
+
+/// Number of surveys before a member that heals itself founds a cluster: a second and a half. A
+/// member that has lost a peer calls it twice a second.
+const SURVEYS_BEFORE_FOUNDING: u32 = 15;
 
 /// Driver of this member's [`Lifecycle`].
 pub(in crate::node) struct Driver {
@@ -44,6 +48,16 @@ impl Driver {
         logger: Logger,
     ) -> Result<Self, Fatal> {
         let own = config.etcd_member.as_ref();
+        let stored = match config.damage() {
+            Some(_) => disk.read_damaged(&recovered)?,
+            None => disk.read(recovered)?,
+        };
+        let applicant = config.healing.clone().map(|healing| Applicant {
+            name: own.map(|own| own.name.clone()).unwrap_or_default(),
+            peer_urls: healing.peer_urls,
+            surveys_before_founding: SURVEYS_BEFORE_FOUNDING,
+            damage: healing.damage.map(|what| Damage { what, lineage: stored.lineage.clone() }),
+        });
         let options = Options {
             id: config.id,
             listed: config.cluster.clone(),
@@ -52,10 +66,10 @@ impl Driver {
                 None if config.join => Plan::Join,
                 None => Plan::Unanimous,
             },
-            force: own.is_some_and(|own| own.force_new_cluster),
+            force: config.force_new_cluster,
+            applicant,
             seed: rand::random(),
         };
-        let stored = disk.read(recovered)?;
         let lifecycle = Lifecycle::new(options, stored, disk.opened.as_ref().map(Opened::summary));
         Ok(Self {
             state: Mutex::new((lifecycle, disk)),
@@ -156,6 +170,7 @@ impl Driver {
             Effect::Wait(text) => self.tell(text, slog::Level::Info),
             Effect::Warn(text) => self.tell(text, slog::Level::Warning),
             Effect::Refuse(fatal) => return Err(fatal.clone()),
+            Effect::Restart(why) => return Err(Fatal::restart(why)),
             Effect::Leave => drop(self.removed.send_replace(true)),
             _ => {}
         }
@@ -171,6 +186,8 @@ impl Driver {
             applied_index: running.status.borrow().applied_index,
             durable_state: running.directory.durable_state(),
             peer_states: running.directory.peer_states(),
+            has_leader: running.role.borrow().leader_id != 0,
+            is_marked_corrupt: running.corruption_mark.is_marked_corrupt(),
         });
         if let Some(replicated) = running.or_else(|| state.1.opened.as_ref().map(Opened::summary)) {
             state.0.observe(replicated);

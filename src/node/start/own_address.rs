@@ -31,9 +31,10 @@ use crate::{
         url_like,
     },
     error::Fatal,
+    lifecycle::ASSIGNED_IDS,
     machine,
     net::listener::{self, Sockets, Unbound},
-    node::{Parts, handle::Running},
+    node::{Parts, data_dir::DataDir, handle::Running},
     proto::{Member, Members, SetClientUrl, SetPeerUrl, command::Op, outcome},
 };
 
@@ -71,10 +72,9 @@ impl Parts {
         urls
     }
 
-    /// Returns the URL at which each member was last reached before this start. These are only
-    /// hints, so a file that is missing or damaged stops nothing.
+    /// Returns the URL at which each member was last reached before this start.
     pub(in crate::node) fn stored_reached_urls(&self) -> BTreeMap<u64, String> {
-        decode_urls(&fs::read_to_string(self.data_dir.reached_urls()).unwrap_or_default())
+        read_reached_urls(&self.data_dir)
     }
 
     /// Returns the URL at which this member was last reached before this start.
@@ -351,7 +351,8 @@ impl Parts {
         loop {
             let members = Arc::clone(&follow.borrow_and_update());
             for member in members.members.iter().filter(|member| member.incarnation == 0) {
-                if told.insert(member.id) {
+                // A member that has added itself needs no command.
+                if told.insert(member.id) && !ASSIGNED_IDS.contains(&member.id) {
                     let (id, url) = (member.id, &member.peer_url);
                     let command = start_command(id, &members);
                     slog::info!(
@@ -365,6 +366,12 @@ impl Parts {
             }
         }
     }
+}
+
+/// Returns the URL at which each member was last reached. These are only hints, so a file that is
+/// missing or damaged stops nothing.
+pub(super) fn read_reached_urls(data_dir: &DataDir) -> BTreeMap<u64, String> {
+    decode_urls(&fs::read_to_string(data_dir.reached_urls()).unwrap_or_default())
 }
 
 /// Replaces a file atomically, by way of the temporary file `next`.

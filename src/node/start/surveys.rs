@@ -110,6 +110,10 @@ impl Surveyor {
                     self.parts.client.join(&url, &request).await.map_err(|it| it.to_string());
                 return Ok(Some(Event::BindAnswered(url, answer)));
             }
+            Effect::AskForAdmission(url, application) => {
+                let answer = self.parts.client.apply(&url, &application).await;
+                return Ok(Some(Event::AdmissionAnswered(answer.map_err(|it| it.to_string()))));
+            }
             _ => {}
         }
         Ok(None)

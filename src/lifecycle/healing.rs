@@ -1,0 +1,207 @@
+//! The applicant's side of `--auto-replace`: a member without usable data asks for a new place.
+//!
+//! It changes nothing on its disk before a leader has [admitted](super::Admissions) it. By then a
+//! quorum has removed its former id, and so holds every entry that was committed with that member's
+//! help. The member then sets its data aside, stores its new id, and starts again to join.
+
+use super::{Effect, Lifecycle, Lineage, Plan, Replicated, Report, Survey, advice, entries};
+use crate::{
+    machine,
+    proto::{Admission, Application, Member},
+    raftlog::FOUNDING_POSITION,
+};
+
+/// Maximum number of copies that a member keeps aside. Only those that it cannot prove to be
+/// dispensable add up.
+const MAX_COPIES: usize = 3;
+
+/// Settings of a member with `--auto-replace`.
+#[derive(Debug, Clone)]
+pub struct Applicant {
+    /// Its name; empty with metastore's own command line.
+    pub name: String,
+    /// Its peer URLs, as in its flags.
+    pub peer_urls: Vec<String>,
+    /// Number of surveys before it may found a cluster. Members that its flags lack call meanwhile.
+    pub surveys_before_founding: u32,
+    /// Damage to its data, which are then not opened.
+    pub damage: Option<Damage>,
+}
+
+/// Finding that a member's data cannot be used.
+#[derive(Debug, Clone)]
+pub struct Damage {
+    /// Description of the damage.
+    pub what: String,
+    /// Lineage of the data; empty if that cannot be read either.
+    pub lineage: Lineage,
+}
+
+impl Lifecycle {
+    /// Returns whether this member heals itself, and has no data that it can open.
+    pub(super) fn is_homeless(&self) -> bool {
+        self.options.applicant.is_some() && self.replicated.is_none()
+    }
+
+    pub(super) fn damage(&self) -> Option<&Damage> {
+        self.options.applicant.as_ref()?.damage.as_ref()
+    }
+
+    /// Returns whether this member wants a new place in its cluster.
+    pub(super) fn wants_admission(&self) -> bool {
+        let is_unfit = |it: &Replicated| self.is_outdated || it.is_marked_corrupt;
+        self.options.applicant.is_some() && self.replicated.as_ref().is_none_or(is_unfit)
+    }
+
+    /// Looks for the cluster of a member without usable data. Returns whether the member may go on to
+    /// found or to join under its present id.
+    pub(super) fn keeps_id(&mut self, survey: &Survey, effects: &mut Vec<Effect>) -> bool {
+        let mut witnesses = self.witnesses(survey);
+        // A leftover member is no obstacle while another side works.
+        let has_quorum = witnesses.iter().any(|peer| survey.has_quorum(peer, None));
+        witnesses.retain(|peer| !has_quorum || survey.has_quorum(peer, None));
+        if self.damage().is_none() && witnesses.iter().any(|peer| self.is_expected(peer, survey)) {
+            return true;
+        }
+        let Some(witness) = witnesses.first() else { return self.may_go_on_alone(effects) };
+        // Its witness may be down at the next survey, but the cluster is known to exist.
+        self.options.plan = Plan::Join;
+        if !has_quorum {
+            effects.push(Effect::Warn(advice::no_quorum_to_join(witness, self.damage())));
+        } else if let Some(rival) = witnesses.iter().find(|peer| !peer.is_on_side_of(witness)) {
+            effects.push(Effect::Warn(advice::two_clusters(witness, rival)));
+        } else {
+            self.apply(witness, survey, effects);
+        }
+        false
+    }
+
+    /// Returns the reports of members whose cluster may be this member's: it lists them, or they
+    /// have called it.
+    fn witnesses<'a>(&self, survey: &'a Survey) -> Vec<&'a Report> {
+        let callers = self.callers.iter().filter_map(|url| survey.running_at(url));
+        self.listed_reports(survey).into_iter().map(|(_, peer)| peer).chain(callers).collect()
+    }
+
+    /// Returns whether a peer's side waits for this member under its present id and plan.
+    fn is_expected(&self, peer: &Report, survey: &Survey) -> bool {
+        let is_listed = machine::member(peer.members(), self.options.id).is_some();
+        let fits_plan = match &self.options.plan {
+            Plan::Join => true,
+            Plan::Majority(founders) => {
+                founders.cluster_id == peer.hello.cluster_id
+                    && peer.lineage.fits(&self.own_report().lineage)
+            }
+            Plan::Unanimous => {
+                let record = self.bootstrap.agreement().prepared.as_ref();
+                record.map(machine::cluster_id) == Some(peer.hello.cluster_id)
+            }
+        };
+        is_listed && fits_plan && !self.is_known_otherwise(peer, survey)
+    }
+
+    /// Returns whether a member that has found no cluster may go on with its plan.
+    fn may_go_on_alone(&self, effects: &mut Vec<Effect>) -> bool {
+        if let Some(damage) = self.damage() {
+            effects.push(Effect::Warn(advice::damaged_alone(damage)));
+            return false;
+        }
+        let wait = self.options.applicant.as_ref().map_or(0, |it| it.surveys_before_founding);
+        self.options.plan == Plan::Join || self.surveys > wait
+    }
+
+    /// Asks for a new place if this member's data are unfit, and its side works without it. Says how
+    /// to recover if too many others have lost theirs.
+    pub(super) fn heal(&mut self, survey: &Survey, effects: &mut Vec<Effect>) {
+        if effects.iter().any(|effect| matches!(effect, Effect::Leave | Effect::Refuse(_))) {
+            return;
+        }
+        let own = self.own_report();
+        let works =
+            |peer: &&Report| peer.lineage.fits(&own.lineage) && survey.has_quorum(peer, None);
+        let side = survey.running(self.cluster_id()).find(works);
+        if let Some(side) = side.filter(|_| self.wants_admission()) {
+            self.apply(side, survey, effects);
+        } else if self.doubt().is_none() && has_lost_majority(&own, survey) {
+            effects.push(Effect::Warn(advice::majority_lost()));
+        }
+    }
+
+    /// Sends the application to the leader of a member's side.
+    fn apply(&mut self, side: &Report, survey: &Survey, effects: &mut Vec<Effect>) {
+        let Some(applicant) = &self.options.applicant else { return };
+        if self.damage().is_some_and(|damage| !damage.lineage.fits(&side.lineage)) {
+            return effects.push(Effect::Warn(advice::damaged_rival(side)));
+        }
+        // Taking turns gets past a former leader that does not know of its successor yet.
+        let leaders: Vec<_> = survey.leaders_of(side).collect();
+        let Some((url, leader)) = leaders.get(self.surveys as usize % leaders.len().max(1)) else {
+            return effects.push(Effect::Wait(advice::no_leader_to_ask()));
+        };
+        let kept = self.copies.iter().filter(|(_, copy)| !leader.lineage.continues(copy));
+        if self.own_data().is_some() && kept.count() >= MAX_COPIES {
+            return effects.push(Effect::Warn(advice::too_many_copies(MAX_COPIES)));
+        }
+        let application = Application {
+            member_id: self.options.id,
+            name: applicant.name.clone(),
+            peer_urls: applicant.peer_urls.clone(),
+            ticket: self.ticket,
+        };
+        effects.push(Effect::AskForAdmission((*url).clone(), application));
+        self.asked = Some(leader.lineage.clone());
+    }
+
+    /// Returns the lineage of this member's data, if it has any.
+    fn own_data(&self) -> Option<&Lineage> {
+        let opened = self.replicated.as_ref().map(|_| &self.lineage);
+        opened.or(self.damage().map(|damage| &damage.lineage))
+    }
+
+    /// Takes the id that the cluster has assigned. The next survey repeats a failed application.
+    pub(super) fn take_admission(
+        &mut self,
+        answer: Result<Admission, String>,
+        effects: &mut Vec<Effect>,
+    ) {
+        let admitted = answer.and_then(|admission| {
+            let members = admission.members.unwrap_or_default();
+            let own = machine::member(&members, admission.member_id).cloned();
+            own.map(|own| (own, members)).ok_or(admission.refusal)
+        });
+        let (own, members) = match admitted {
+            Ok(admitted) => admitted,
+            Err(why) => return effects.push(Effect::Warn(advice::not_admitted(&why))),
+        };
+        // The contacts come first: they keep a member whose data are gone from founding a cluster.
+        self.contacts.clear();
+        self.remember(entries(&members.members), effects);
+        match self.own_data().cloned() {
+            Some(lineage) => {
+                let cluster = self.asked.clone().unwrap_or_default();
+                let dispensable = self.copies.iter().filter(|(_, copy)| cluster.continues(copy));
+                effects.extend(dispensable.map(|(name, _)| Effect::DeleteCopy(name.clone())));
+                effects.push(Effect::SetAside(lineage));
+            }
+            // Its promises to founders were given under its former id.
+            None => {
+                let incarnation = mutant!(KeepLostIdentity, self.draw(), own.incarnation);
+                self.renew_as(incarnation, effects);
+            }
+        }
+        effects.push(Effect::AssignId(own.id));
+        effects.push(Effect::Restart(advice::admitted(self.options.id, own.id)));
+    }
+}
+
+/// Returns whether so many voters ask for a new place that the rest can never be a quorum.
+fn has_lost_majority(own: &Report, survey: &Survey) -> bool {
+    let is_lost = |member: &&Member| {
+        let report = survey.answer(&member.peer_url).and_then(Result::ok);
+        report.is_some_and(|report| report.hello.ticket != 0 && report.has_no_part())
+    };
+    let voters = || own.members().members.iter().filter(|member| !member.learner);
+    // Founders that are about to follow the first have no data either.
+    own.hello.applied_index > FOUNDING_POSITION.index
+        && 2 * voters().filter(is_lost).count() >= voters().count()
+}

@@ -1,0 +1,209 @@
+//! Files of a member that heals itself.
+//!
+//! ```text
+//! assigned-id            id that the cluster has assigned in place of that of the flags
+//! damaged                description of damage, from the start that found it to the next one
+//! applying/              empty databases of a member whose own are damaged
+//! replaced-{id}.moving/  data on their way aside
+//! replaced-{id}/         data that the member had under its former id
+//! ```
+//!
+//! Data cannot move while they are open. So a running member only creates the directory `.moving`,
+//! and the next start moves them there before it reads anything else. The steps that are left follow
+//! from the files alone, so a start after a crash goes on where the last one ended.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
+use super::{
+    markers::Marker,
+    member_dir::{lock_database, step::Step},
+};
+use crate::{config::Config, error::Fatal, lifecycle::Lineage, storage::own_files};
+
+/// Beginning of the name of a copy.
+const COPY_PREFIX: &str = "replaced-";
+
+/// Extension of a copy that is not complete.
+const MOVING: &str = "moving";
+
+/// Directory of the databases of a member whose own are damaged.
+const APPLYING: &str = "applying";
+
+/// Completes what the previous start has begun, and adds the result to the configuration: the id
+/// that the cluster has assigned, and any damage. Returns whether there is either.
+///
+/// # Errors
+/// When another process uses the data, or the disk refuses.
+pub fn resume(config: &mut Config) -> Result<bool, Fatal> {
+    let dir = config.node_dir();
+    let assigned = finish_setting_aside(&dir)?;
+    // Each finding counts for one start, so that a start by hand tries the data again.
+    let damage = Marker::DAMAGED.read(&dir)?;
+    if damage.is_some() {
+        Marker::DAMAGED.delete(&dir)?;
+    }
+    if let Some(healing) = &mut config.healing {
+        healing.damage = damage.map(|what| what.trim().to_owned());
+    }
+    // Members whose data have their id need no flags.
+    let has_id = config.has_data() && assigned == Some(config.id);
+    let is_damaged = config.damage().is_some();
+    if is_damaged || (assigned.is_some() && !has_id) {
+        config.assign_id(assigned.unwrap_or(config.id));
+    }
+    Ok(assigned.is_some() || is_damaged)
+}
+
+/// Moves a member's data aside if the previous start has decided so. Returns its assigned id.
+///
+/// # Errors
+/// As [`resume`].
+pub fn finish_setting_aside(dir: &Path) -> Result<Option<u64>, Fatal> {
+    let steps = steps_left(dir)?;
+    if !steps.is_empty() {
+        let _lock = lock_database(dir)?;
+        steps.iter().try_for_each(Step::run)?;
+    }
+    Marker::ASSIGNED_ID.read_id(dir)
+}
+
+fn steps_left(dir: &Path) -> Result<Vec<Step>, Fatal> {
+    let is_moving = |path: &PathBuf| path.extension().is_some_and(|extension| extension == MOVING);
+    let Some(moving) = copy_dirs(dir).find(is_moving) else { return Ok(Vec::new()) };
+    let mut steps = Vec::new();
+    for path in own_files::lasting(dir).map_err(|cause| unreadable(dir, &cause))? {
+        let target = moving.join(path.file_name().unwrap_or_default());
+        steps.extend(Step::moves(path, target));
+    }
+    // Nothing can resume from the snapshots of the former member.
+    let snapshots = own_files::snapshots(dir).map_err(|cause| unreadable(dir, &cause))?;
+    steps.extend(snapshots.into_iter().map(Step::Delete));
+    if Marker::SUPERSEDED.path(dir).exists() {
+        let mark = Marker::SUPERSEDED;
+        steps.push(Step::Rename(mark.path(dir), mark.path(&moving)));
+    }
+    steps.push(Step::Rename(moving.clone(), moving.with_extension("")));
+    Ok(steps)
+}
+
+/// Decides, durably, that the next start sets the data of the member `id` aside.
+pub(super) fn begin_setting_aside(dir: &Path, id: u64, lineage: &Lineage) -> Result<(), Fatal> {
+    // An older copy that somebody has put back may have been set aside before.
+    let names = (1..).map(|number| match number {
+        1 => format!("{COPY_PREFIX}{id:x}"),
+        _ => format!("{COPY_PREFIX}{id:x}-{number}"),
+    });
+    let free = names.map(|name| dir.join(name)).find(|path| !path.exists());
+    let moving = free.unwrap_or_default().with_extension(MOVING);
+    Step::CreateDir(moving.clone()).run()?;
+    Marker::COPY_LINEAGE.write(&moving, &lineage.to_string())
+}
+
+/// Returns the directories that have the name of a copy.
+fn copy_dirs(dir: &Path) -> impl Iterator<Item = PathBuf> {
+    let paths = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+    paths.filter(|path| {
+        Marker::COPY_LINEAGE.path(path).is_file() && name_of(path).starts_with(COPY_PREFIX)
+    })
+}
+
+fn name_of(path: &Path) -> String {
+    path.file_name().unwrap_or_default().to_string_lossy().into_owned()
+}
+
+/// Returns the names and lineages of the copies. A copy that somebody has renamed is theirs.
+pub(super) fn copies(dir: &Path) -> Vec<(String, Lineage)> {
+    let is_own = |name: &str| {
+        let rest = name.strip_prefix(COPY_PREFIX).unwrap_or_default();
+        rest.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'-')
+    };
+    let describe = |path: PathBuf| {
+        (name_of(&path), Marker::COPY_LINEAGE.parse(&path, Lineage::parse).unwrap_or_default())
+    };
+    copy_dirs(dir).map(describe).filter(|(name, _)| is_own(name)).collect()
+}
+
+/// Deletes a copy. Files that other people have put into it stay.
+pub(super) fn delete_copy(dir: &Path, name: &str) -> Result<(), Fatal> {
+    let copy = dir.join(name);
+    let mut files = own_files::lasting(&copy).map_err(|cause| unreadable(&copy, &cause))?;
+    // The lineage goes last, so that an interrupted deletion is repeated.
+    files.extend([Marker::SUPERSEDED.path(&copy), Marker::COPY_LINEAGE.path(&copy)]);
+    let mut steps = files.into_iter().map(Step::Delete).chain([Step::DeleteIfEmpty(copy)]);
+    steps.try_for_each(|step| step.run())
+}
+
+/// Returns the directory of the databases that this start opens. A member with damaged data gets
+/// empty ones, so that it can listen and ask for admission like any other.
+pub(super) fn databases_dir(config: &Config) -> Result<PathBuf, Fatal> {
+    let dir = config.node_dir();
+    let applying = dir.join(APPLYING);
+    if own_files::is_part_of_database(&applying.join(own_files::RAFT)) {
+        Step::Delete(applying.clone()).run()?;
+    }
+    Ok(if config.damage().is_some() { applying } else { dir })
+}
+
+/// Returns a restart in place of damage, if this member heals itself and can tell the next start.
+pub fn note_damage(config: &Config, fatal: Fatal) -> Fatal {
+    // A start that has opened no data would find the same again, for ever.
+    let heals = config.healing.is_some() && config.damage().is_none() && !config.force_new_cluster;
+    if heals && fatal.is_damage() && Marker::DAMAGED.write(&config.node_dir(), &fatal.what).is_ok()
+    {
+        return Fatal::restart(format!("the data are damaged: {}", fatal.what));
+    }
+    fatal
+}
+
+fn unreadable(dir: &Path, cause: &std::io::Error) -> Fatal {
+    Fatal::storage(format!("read {}", dir.display()), cause)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const OWN: [&str; 5] = ["raft/CURRENT", "state-7/CURRENT", "lineage", "removed", "watermark"];
+    const STAYING: [&str; 3] = ["contacts", "notes.txt", "state-2024/backup.db"];
+
+    fn member() -> tempfile::TempDir {
+        let dir = tempfile::tempdir().unwrap();
+        for file in OWN.iter().chain(&STAYING) {
+            let path = dir.path().join(file);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, file).unwrap();
+        }
+        begin_setting_aside(dir.path(), 3, &Lineage::parse("3=a").unwrap()).unwrap();
+        dir
+    }
+
+    #[test]
+    fn data_are_set_aside_whole_after_a_crash_at_any_step() {
+        for done in 0..=steps_left(member().path()).unwrap().len() {
+            let dir = member();
+            let dir = dir.path();
+            steps_left(dir).unwrap()[..done].iter().for_each(|step| step.run().unwrap());
+            assert_eq!(finish_setting_aside(dir), Ok(None));
+            assert_eq!(copies(dir), [("replaced-3".to_owned(), Lineage::parse("3=a").unwrap())]);
+            for file in OWN {
+                assert_eq!(fs::read_to_string(dir.join("replaced-3").join(file)).unwrap(), file);
+                assert!(!dir.join(file).exists(), "{file}");
+            }
+            assert!(STAYING.iter().all(|file| dir.join(file).exists()));
+        }
+    }
+
+    #[test]
+    fn the_deletion_of_a_copy_spares_the_files_of_others() {
+        let dir = member();
+        let dir = dir.path();
+        finish_setting_aside(dir).unwrap();
+        fs::write(dir.join("replaced-3/notes.txt"), "").unwrap();
+        delete_copy(dir, "replaced-3").unwrap();
+        assert_eq!(fs::read_dir(dir.join("replaced-3")).unwrap().count(), 1);
+        assert_eq!(copies(dir), []);
+    }
+}

@@ -1,0 +1,245 @@
+//! Drives the real [`Admissions`](metastore::lifecycle::Admissions) of a leader, and checks rules 6
+//! to 9 against the disks.
+
+use std::collections::BTreeSet;
+
+use metastore::{
+    lifecycle::{AdmissionStep, Applicant, Effect, Evidence, Lineage, Mark},
+    machine,
+    proto::{
+        Admission, Alarms, Application, Member, Members,
+        command::Op,
+        etcdserverpb::{AlarmMember, AlarmType},
+    },
+};
+
+use super::{
+    actions::Action,
+    world::{Data, World, machine_at, url},
+};
+
+/// More commands than any admission needs.
+const MAX_STEPS: usize = 12;
+
+/// Number of times that a world must settle until every member has had its turn to heal.
+const HEALING_ROUNDS: usize = 6;
+
+impl World {
+    /// Gives every machine `--auto-replace`.
+    pub fn with_healing(mut self) -> Self {
+        for (at, machine) in self.machines.iter_mut().enumerate() {
+            machine.flags.applicant = Some(Applicant {
+                name: String::new(),
+                peer_urls: vec![url(at)],
+                surveys_before_founding: 2,
+                damage: None,
+            });
+        }
+        self
+    }
+
+    pub fn heals(&self) -> bool {
+        self.machines[0].flags.applicant.is_some()
+    }
+
+    pub fn accuse(&mut self, at: usize) -> bool {
+        self.all().any(|leader| {
+            self.listed_by(leader, at).is_some_and(|id| {
+                self.commit_with_alarms(leader, |_, alarms| set_corrupt_alarm(alarms, id, true))
+            })
+        })
+    }
+
+    /// Answers an applicant as the peer service does.
+    pub fn admit(
+        &mut self,
+        host: usize,
+        application: &Application,
+        ticket_at_url: u64,
+    ) -> Result<Admission, String> {
+        for _ in 0..MAX_STEPS {
+            // This stands for the linearizable read.
+            if !self.commit(host, |_| {}) {
+                break;
+            }
+            let evidence = self.evidence(host, ticket_at_url);
+            match self.process_mut(host).admissions.decide(application, &evidence) {
+                AdmissionStep::Refuse(why) => return Err(why),
+                AdmissionStep::Admit(member_id) => {
+                    let members = Some(evidence.members);
+                    return Ok(Admission { member_id, members, ..Admission::default() });
+                }
+                AdmissionStep::Propose(op) => {
+                    self.check_change(host, &op);
+                    self.commit_with_alarms(host, |members, alarms| apply(op, members, alarms));
+                }
+            }
+        }
+        Err("it does not lead".to_owned())
+    }
+
+    fn evidence(&mut self, host: usize, ticket_at_url: u64) -> Evidence {
+        let members = self.data_mut(host).members();
+        let mut running = BTreeSet::from([self.data_mut(host).identity.member_id]);
+        for member in &members.members {
+            let at = machine_at(&member.peer_url);
+            running
+                .extend((at != host && self.open_stream(host, at, member.id)).then_some(member.id));
+        }
+        Evidence {
+            members: self.lifecycle(host).lineage().complete(&members),
+            alarms: Alarms::clone(&self.data_mut(host).alarms()),
+            running,
+            ticket_at_url,
+            now: self.now,
+            seed: self.serial(),
+        }
+    }
+
+    /// Returns whether a member of a leader's list takes part with sound data.
+    fn is_sound(&self, leader: usize, member: &Member) -> bool {
+        let at = machine_at(&member.peer_url);
+        let own = self.data(leader).expect("a leader");
+        let is_current =
+            |data: &Data| data.identity.member_id == member.id && data.is_prefix_of(&own.log);
+        self.reaches(leader, at)
+            && self.takes_part(at)
+            && self.data(at).is_some_and(is_current)
+            && !machine::is_marked_corrupt(&own.alarms(), member.id)
+    }
+
+    /// Checks rule 7.
+    fn check_change(&self, leader: usize, op: &Op) {
+        let removed = match op {
+            _ if self.is_lost => return,
+            Op::RemoveMember(remove) => Some(remove.id),
+            Op::AddMember(_) => None,
+            _ => return,
+        };
+        let members = self.data(leader).expect("a leader").members();
+        let sound = || members.members.iter().filter(|member| self.is_sound(leader, member));
+        assert!(sound().all(|member| Some(member.id) != removed), "rule 7: {removed:?} runs");
+        assert!(sound().all(|member| !member.learner), "rule 7: two members join at once");
+        let voters = machine::conf_state(&members).voters;
+        let has_quorum = sound().count() > voters.len() / 2;
+        assert!(removed.is_none() || has_quorum, "rule 7: no quorum runs without {removed:?}");
+    }
+
+    /// Checks rules 6, 8 and 9 on a durable effect.
+    pub fn check_healing_effect(&mut self, at: usize, effect: &Effect) {
+        if self.is_lost {
+            return;
+        }
+        let disk = &self.machines[at].disk;
+        let own = disk.data.as_ref().or(disk.damaged.as_ref());
+        let is_retired = |data: &Data| {
+            let id = own.map(|own| own.identity.member_id);
+            self.removals
+                .iter()
+                .any(|(removed, log)| Some(*removed) == id && data.is_prefix_of(log))
+        };
+        match effect {
+            Effect::SetAside(lineage) if *lineage != Lineage::default() => {
+                assert!(
+                    own.is_some_and(is_retired),
+                    "rule 8: {at} gives up data that no quorum has"
+                );
+            }
+            Effect::DeleteCopy(name) => {
+                assert!(is_retired(&disk.copies[name]), "rule 8: {at} deletes the only copy");
+            }
+            Effect::FoundByMajority(..) if self.heals() => {
+                let founders = || self.founders.members.iter().map(|it| machine_at(&it.peer_url));
+                let is_present = |other: usize| self.reaches(at, other);
+                let follows =
+                    self.all().any(|other| is_present(other) && self.data(other).is_some());
+                assert!(follows || founders().all(is_present), "rule 9: {at} founds without all");
+            }
+            Effect::Join(own) => {
+                let identity = (own.cluster_id, own.member_id, own.incarnation);
+                assert!(!self.identities.contains(&identity), "rule 6: {at} has lost its votes");
+            }
+            _ => {}
+        }
+        if let Effect::Join(own)
+        | Effect::FoundByMajority(own, _)
+        | Effect::FoundUnanimously(own, _) = effect
+        {
+            self.identities.insert((own.cluster_id, own.member_id, own.incarnation));
+        }
+    }
+
+    /// Starts every machine, and lets all take their turns.
+    pub fn heal(&mut self) {
+        self.reunite();
+        for _ in 0..HEALING_ROUNDS {
+            for at in self.all() {
+                self.act(Action::Start, at);
+            }
+            self.settle();
+            if self.is_whole() {
+                return;
+            }
+        }
+    }
+
+    /// Returns whether every machine is a voter of one cluster without alarms, and no other is.
+    pub fn is_whole(&self) -> bool {
+        let Some(first) = self.data(0) else { return false };
+        let members = first.members();
+        let is_voter = |member: &Member| !member.learner && self.is_sound(0, member);
+        members.members.len() == self.machines.len()
+            && members.members.iter().all(is_voter)
+            && first.alarms().alarms.is_empty()
+    }
+
+    /// Checks that a cluster which has a sound quorum and no rival becomes whole without a command.
+    pub fn check_healing(&self) {
+        let mut world = self.clone();
+        world.heal();
+        let Some(leader) = world.all().find(|at| world.serves(*at)).filter(|_| !world.is_lost)
+        else {
+            return;
+        };
+        let own = world.data(leader).expect("a leader");
+        let members = own.members();
+        let is_sound_voter = |member: &&Member| !member.learner && world.is_sound(leader, member);
+        let sound = members.members.iter().filter(is_sound_voter).count();
+        let mut disks = world.machines.iter().map(|machine| &machine.disk);
+        let has_rival = disks.any(|disk| {
+            let data = disk.data.as_ref().or(disk.damaged.as_ref());
+            // A member that was outranked, or began a force, may have entries that the others lack.
+            data.is_some_and(|data| !World::are_allies(own, data))
+                || disk.stored.marks.iter().any(|mark| *mark != Mark::Removed)
+        });
+        if !has_rival && sound > machine::conf_state(&members).voters.len() / 2 {
+            let warnings =
+                world.machines.iter().map(|it| it.process.as_ref().map(|it| &it.warning));
+            assert!(world.is_whole(), "the cluster does not heal: {:#?}", Vec::from_iter(warnings));
+        }
+    }
+}
+
+fn apply(op: Op, members: &mut Members, alarms: &mut Alarms) {
+    match op {
+        Op::RemoveMember(remove) => {
+            members.members.retain(|member| member.id != remove.id);
+            members.removed_ids.push(remove.id);
+        }
+        Op::AddMember(add) => members.members.push(Member {
+            id: add.id,
+            peer_url: add.peer_url,
+            learner: true,
+            promote_when_caught_up: add.promote_when_caught_up,
+            ..Member::default()
+        }),
+        Op::SetAlarm(set) => set_corrupt_alarm(alarms, set.member, set.active),
+        other => panic!("{other:?} admits nobody"),
+    }
+}
+
+fn set_corrupt_alarm(alarms: &mut Alarms, member_id: u64, is_active: bool) {
+    alarms.alarms.retain(|alarm| alarm.member_id != member_id);
+    let alarm = AlarmMember { member_id, alarm: AlarmType::Corrupt.into() };
+    alarms.alarms.extend(is_active.then_some(alarm));
+}

@@ -1,0 +1,148 @@
+//! Scenes of the model with `--auto-replace` on every machine.
+
+use std::time::Duration;
+
+use metastore::proto::Application;
+
+use super::{
+    Shape,
+    actions::Action,
+    empty, grown,
+    world::{World, url},
+};
+
+pub const SHAPES: [Shape; 5] =
+    [(3, 3, true), (3, 3, false), (3, 1, true), (5, 3, true), (5, 3, false)];
+
+pub fn healing(shape: Shape) -> World {
+    empty(shape).with_healing()
+}
+
+fn whole_clusters() -> impl Iterator<Item = World> {
+    SHAPES.into_iter().map(|shape| grown(healing(shape)))
+}
+
+fn ids(world: &World) -> Vec<u64> {
+    world.machines.iter().map(|machine| machine.id()).collect()
+}
+
+#[test]
+fn every_kind_of_loss_heals_and_leaves_one_copy_at_most() {
+    for mut world in whole_clusters() {
+        for action in [Action::PutBack, Action::Damage, Action::Accuse, Action::Wipe] {
+            let before = ids(&world);
+            assert!(world.act(action, 0), "{action:?}");
+            world.heal();
+            assert!(world.is_whole(), "{action:?}");
+            assert_ne!(ids(&world)[0], before[0]);
+            assert_eq!(ids(&world)[1..], before[1..]);
+            assert_eq!(world.machines[0].disk.copies.len(), usize::from(action != Action::Wipe));
+        }
+    }
+}
+
+#[test]
+fn two_wiped_members_of_five_take_turns() {
+    for mut world in whole_clusters().filter(|world| world.machines.len() == 5) {
+        world.act(Action::Wipe, 0);
+        world.act(Action::Start, 0);
+        world.act(Action::Wipe, 1);
+        world.heal();
+        assert!(world.is_whole());
+    }
+}
+
+#[test]
+fn a_majority_under_the_corrupt_alarm_keeps_its_data() {
+    let mut world = grown(healing((3, 3, true)));
+    let before = ids(&world);
+    assert!(world.act(Action::Accuse, 0) && world.act(Action::Accuse, 1));
+    world.heal();
+    assert_eq!(ids(&world), before);
+    assert!(world.process_mut(0).warning.contains("no quorum runs without"));
+}
+
+#[test]
+fn a_second_process_displaces_nobody() {
+    for mut world in whole_clusters() {
+        let application = Application {
+            member_id: world.machines[1].id(),
+            peer_urls: vec![url(1)],
+            ticket: 77,
+            ..Application::default()
+        };
+        // The leader finds the first process at the URL, or the second one beside an open stream.
+        for ticket_at_url in [0, application.ticket] {
+            assert!(world.admit(0, &application, ticket_at_url).is_err());
+        }
+        world.act(Action::Stop, 1);
+        assert!(world.admit(0, &application, 0).is_err(), "the applicant is not at that URL");
+        world.heal();
+        assert!(world.is_whole() && world.machines[1].id() == application.member_id);
+    }
+}
+
+#[test]
+fn a_wiped_majority_founds_nothing_and_follows_a_force() {
+    for mut world in whole_clusters().filter(|world| world.founders.members.len() > 1) {
+        let survivor = world.machines.len() - 1;
+        let wiped = 0..world.machines.len() / 2 + 1;
+        wiped.clone().for_each(|at| assert!(world.act(Action::Stop, at)));
+        let kept = world.data_mut(survivor).clone();
+        wiped.clone().for_each(|at| assert!(world.act(Action::Wipe, at)));
+        world.heal();
+        assert!(wiped.clone().all(|at| world.data(at).is_none()));
+        for at in world.all() {
+            assert!(world.process_mut(at).warning.contains("--force-new-cluster"), "machine {at}");
+        }
+
+        // Other survivors would be rivals of the forced member.
+        for at in wiped.end..survivor {
+            world.act(Action::Wipe, at);
+        }
+        world.act(Action::Force, survivor);
+        world.heal();
+        assert!(world.is_whole() && kept.is_prefix_of(&world.data_mut(0).log));
+    }
+}
+
+#[test]
+fn founders_wait_for_all() {
+    for shape in SHAPES.into_iter().filter(|(_, founders, _)| *founders == 3) {
+        let mut world = healing(shape);
+        assert!(world.act(Action::Start, 0) && world.act(Action::Start, 1));
+        world.settle();
+        assert!(world.all().all(|at| world.data(at).is_none()));
+        world.heal();
+        assert!(world.is_whole());
+        assert_eq!(ids(&world)[..3], [1, 2, 3]);
+    }
+}
+
+#[test]
+fn the_limit_raises_an_alarm_until_an_hour_has_passed() {
+    let mut world = healing((3, 3, true));
+    world.replacement_limit = 2;
+    let mut world = grown(world);
+    for is_within_limit in [true, true, false] {
+        world.act(Action::Wipe, 0);
+        world.heal();
+        assert_eq!(world.is_whole(), is_within_limit);
+    }
+    assert!(world.process_mut(0).warning.contains("joined 2 times within an hour"));
+    assert_eq!(world.data_mut(1).alarms().alarms.len(), 1);
+    world.now += Duration::from_secs(60 * 60);
+    world.heal();
+    assert!(world.is_whole());
+}
+
+#[test]
+fn a_member_that_is_removed_while_it_serves_stays_out_until_its_next_start() {
+    for mut world in whole_clusters() {
+        assert!(world.act(Action::Remove, 2));
+        world.settle();
+        assert!(world.listed_by(0, 2).is_none() && world.machines[2].process.is_none());
+        world.heal();
+        assert!(world.is_whole());
+    }
+}

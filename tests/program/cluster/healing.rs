@@ -1,0 +1,235 @@
+//! Members with `--auto-replace`, which come back by themselves, and the preferred leader.
+
+use std::{fs, path::PathBuf};
+
+use reqwest::Method;
+use serde_json::{Value, json};
+
+use crate::{
+    authority::Authority,
+    cluster::{
+        durability::copy_dir,
+        process::{Cluster, Node, STOP_LIMIT, eventually},
+    },
+};
+
+const HEAL: (&str, &str) = ("--auto-replace", "true");
+
+async fn start(size: u64, more: &[(&str, &str)]) -> Cluster {
+    let cluster = Cluster::start_with(size, &[&[HEAL], more].concat()).await;
+    cluster.http(1).put("key", "value").await;
+    cluster
+}
+
+/// Returns the id that the node with this `--id` has in its cluster.
+async fn id_of(cluster: &Cluster, node: u64) -> u64 {
+    cluster.http(node).status("id").await
+}
+
+/// Waits until a node votes under another id than `former`, and checks the cluster. Returns the id.
+async fn healed(cluster: &Cluster, node: u64, former: u64) -> u64 {
+    let id = eventually("a voter with a new id", async || {
+        let id = cluster.http(node).try_status().await?["id"].as_u64()?;
+        (id != former && cluster.http(node).readyz().await == Some(200)).then_some(id)
+    })
+    .await;
+    assert_eq!(cluster.http(node).get("key").await.as_deref(), Some("value"));
+    assert_eq!(cluster.http(node).members().await.len(), cluster.live().len());
+    assert_eq!(alarms(cluster, node).await, json!([]));
+    cluster.assert_same_state().await;
+    id
+}
+
+async fn alarms(cluster: &Cluster, node: u64) -> Value {
+    cluster.http(node).expect(200, Method::GET, "/-/status", "").await.json()["alarms"].take()
+}
+
+fn wipe_and_spawn(cluster: &mut Cluster, node: u64) {
+    cluster.node_mut(node).kill();
+    cluster.node_mut(node).wipe();
+    cluster.node_mut(node).spawn();
+}
+
+fn copies(node: &Node) -> Vec<PathBuf> {
+    let paths =
+        fs::read_dir(node.data()).expect("a directory").map(|it| it.expect("a file").path());
+    paths.filter(|path| path.to_string_lossy().contains("/replaced-")).collect()
+}
+
+#[tokio::test]
+async fn a_wiped_member_comes_back_in_the_same_process_and_keeps_its_new_id() {
+    let mut cluster = start(3, &[]).await;
+    wipe_and_spawn(&mut cluster, 3);
+    let id = healed(&cluster, 3, 3).await;
+    assert!(cluster.node_mut(3).is_running() && copies(cluster.node(3)).is_empty());
+
+    cluster.node_mut(3).stop().await;
+    cluster.node_mut(3).unset(HEAL.0);
+    cluster.node_mut(3).start().await;
+    assert_eq!(id_of(&cluster, 3).await, id);
+}
+
+#[tokio::test]
+async fn outdated_damaged_and_corrupt_data_are_set_aside_and_only_the_newest_stay() {
+    let mut cluster = start(3, &[]).await;
+    let data = cluster.node(3).data();
+    let backup = cluster.dir().join("backup");
+    cluster.node_mut(3).stop().await;
+    copy_dir(&data, &backup);
+    cluster.node_mut(3).start().await;
+    // As the leader, it tells both others what it has on disk.
+    cluster.lead(3).await;
+    cluster.http(3).put("later", "1").await;
+    cluster.node_mut(3).stop().await;
+    cluster.node_mut(3).wipe();
+    copy_dir(&backup, &data);
+    fs::write(data.join("notes.txt"), "").expect("write");
+    cluster.node_mut(3).spawn();
+    let second = healed(&cluster, 3, 3).await;
+    assert_eq!(copies(cluster.node(3)), [data.join("replaced-3")]);
+
+    cluster.node_mut(3).kill();
+    fs::write(data.join("raft/CURRENT"), "damaged").expect("write");
+    cluster.node_mut(3).spawn();
+    let third = healed(&cluster, 3, second).await;
+    let copy = data.join(format!("replaced-{second:x}"));
+    assert_eq!(fs::read(copy.join("raft/CURRENT")).expect("the evidence"), b"damaged");
+    assert_eq!(copies(cluster.node(3)), [copy]);
+
+    let alarm = json!({ "action": "ACTIVATE", "memberID": third.to_string(), "alarm": "CORRUPT" });
+    cluster.http(1).expect(200, Method::POST, "/v3/maintenance/alarm", &alarm.to_string()).await;
+    healed(&cluster, 3, third).await;
+    assert_eq!(copies(cluster.node(3)), [data.join(format!("replaced-{third:x}"))]);
+    assert!(data.join("notes.txt").exists() && !data.join("applying").exists());
+}
+
+#[tokio::test]
+async fn damaged_data_stay_in_place_until_a_quorum_runs_without_them() {
+    let mut cluster = start(3, &[]).await;
+    cluster.node_mut(2).kill();
+    cluster.node_mut(3).kill();
+    let current = cluster.node(3).data().join("raft/CURRENT");
+    fs::write(&current, "damaged").expect("write");
+    cluster.node_mut(3).spawn();
+    cluster.node(3).wait_log("it joins once a quorum runs").await;
+    assert_eq!(fs::read(&current).expect("the file"), b"damaged");
+    cluster.node_mut(2).spawn();
+    healed(&cluster, 3, 3).await;
+}
+
+#[tokio::test]
+async fn a_second_process_does_not_displace_a_running_member() {
+    let cluster = start(3, &[]).await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut twin = Node::new(3, dir.path());
+    let urls: Vec<_> = (1..=3).map(|id| cluster.node(id).peer_url()).collect();
+    twin.set("--cluster", urls.join(","));
+    twin.set("--peer-host", format!("127.0.0.1:{}", twin.peer_port));
+    twin.set(HEAL.0, HEAL.1);
+    twin.spawn();
+    twin.wait_log("another member runs at").await;
+
+    // The same id at a URL of its own is no new member either.
+    twin.kill();
+    twin.set("--cluster", [&urls[..2], &[twin.peer_url()]].concat().join(","));
+    twin.spawn();
+    twin.wait_log("the cluster lists member 3 as").await;
+    let ids: Vec<u64> = cluster.http(1).members().await.iter().map(|member| member.0).collect();
+    assert_eq!(ids, [1, 2, 3]);
+}
+
+#[tokio::test]
+async fn the_limit_raises_an_alarm_and_a_removal_gets_past_it() {
+    let mut cluster = start(3, &[("--auto-replace-limit", "1")]).await;
+    wipe_and_spawn(&mut cluster, 3);
+    let id = healed(&cluster, 3, 3).await;
+    wipe_and_spawn(&mut cluster, 3);
+    cluster.node(3).wait_log("--auto-replace-limit").await;
+    cluster.http(1).put("meanwhile", "1").await;
+    assert_eq!(alarms(&cluster, 1).await, json!([{ "member": id, "alarm": "corrupt" }]));
+    cluster.http(1).remove_member(id).await;
+    healed(&cluster, 3, id).await;
+}
+
+#[tokio::test]
+async fn a_leader_without_the_option_admits_nobody() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.node_mut(3).set(HEAL.0, HEAL.1);
+    wipe_and_spawn(&mut cluster, 3);
+    cluster.node(3).wait_log("the leader runs without --auto-replace").await;
+    assert_eq!(cluster.http(1).members().await[2].0, 3);
+}
+
+#[tokio::test]
+async fn with_peer_certificates_only_a_holder_of_one_is_admitted() {
+    let mut cluster = Cluster::new(1);
+    let authority = Authority::new(cluster.dir(), "ca");
+    let files = authority.issue("member", |_| {});
+    // The URL is http, so the port still accepts plain connections.
+    let leader = cluster.node_mut(1);
+    leader.set("--peer-cert-file", files.cert());
+    leader.set("--peer-key-file", files.key());
+    leader.set("--peer-trusted-ca-file", authority.file());
+    leader.set(HEAL.0, HEAL.1);
+    leader.start().await;
+    let stranger = cluster.prepare_joiner(2);
+    stranger.set(HEAL.0, HEAL.1);
+    stranger.spawn();
+    stranger.wait_log("admits only members with a peer certificate").await;
+    assert_eq!(cluster.http(1).members().await.len(), 1);
+}
+
+#[tokio::test]
+async fn a_wiped_majority_waits_for_a_force() {
+    let mut cluster = start(3, &[]).await;
+    cluster.assert_same_state().await;
+    cluster.node_mut(2).kill();
+    wipe_and_spawn(&mut cluster, 1);
+    wipe_and_spawn(&mut cluster, 2);
+    for node in 1..=3 {
+        cluster.node(node).wait_log("--force-new-cluster").await;
+        assert_eq!(cluster.http(node).readyz().await, Some(503));
+    }
+    cluster.node_mut(3).stop().await;
+    cluster.node_mut(3).set("--force-new-cluster", "true");
+    cluster.node_mut(3).start().await;
+    cluster.node_mut(1).wait_ready().await;
+    healed(&cluster, 2, 2).await;
+}
+
+#[tokio::test]
+async fn a_new_member_adds_itself_and_rests_after_its_removal() {
+    let mut cluster = start(1, &[]).await;
+    let mut node = Node::new(2, cluster.dir());
+    node.set("--cluster", cluster.node(1).peer_url());
+    node.set("--advertise-peer-url", node.peer_url());
+    node.set(HEAL.0, HEAL.1);
+    node.spawn();
+    cluster.adopt(node);
+    let id = healed(&cluster, 2, 2).await;
+
+    cluster.http(1).remove_member(id).await;
+    cluster.node(2).wait_log("stop it, or start it again").await;
+    assert_eq!(cluster.http(2).readyz().await, Some(503));
+    cluster.node(2).signal(nix::sys::signal::Signal::SIGTERM);
+    assert_eq!(cluster.node_mut(2).wait_exit(STOP_LIMIT).await, Some(0));
+    assert_eq!(cluster.http(1).members().await.len(), 1);
+    cluster.node_mut(2).spawn();
+    healed(&cluster, 2, id).await;
+}
+
+#[tokio::test]
+async fn the_lead_returns_to_the_preferred_member_and_avoids_priority_zero() {
+    let mut cluster = Cluster::new(3);
+    cluster.node_mut(1).set("--leader-priority", "2");
+    cluster.node_mut(2).set("--leader-priority", "0");
+    cluster.start_all().await;
+    let leads = async |cluster: &Cluster, id| {
+        eventually("the leader", async || (cluster.leader().await == id).then_some(())).await;
+    };
+    leads(&cluster, 1).await;
+    cluster.node_mut(1).kill();
+    leads(&cluster, 3).await;
+    cluster.node_mut(1).start().await;
+    leads(&cluster, 1).await;
+}

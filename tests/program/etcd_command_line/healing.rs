@@ -1,0 +1,56 @@
+//! `--auto-replace` with etcd's command line.
+
+use std::fs;
+
+use super::site::Site;
+
+const HEAL: &str = "--auto-replace";
+
+/// Returns the ids of the members, sorted by their names.
+async fn ids(site: &Site) -> Vec<String> {
+    site.members(1).await.iter().map(|member| member["ID"].to_string()).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn members_add_and_replace_themselves_under_their_names() {
+    let site = Site::new();
+    // As with kubeadm, the first member lists only itself.
+    let first = site.serve(0, &[HEAL, &site.cluster(1)]).await;
+    let _second =
+        site.serve(1, &[HEAL, &site.cluster(2), "--initial-cluster-state=existing"]).await;
+    let third = site.serve(2, &[HEAL, &site.cluster(3)]).await;
+    site.endpoint(0).put("key", "value").await;
+    let founded = ids(&site).await;
+    assert_eq!(founded.len(), 3);
+
+    drop(third);
+    fs::remove_dir_all(site.place.path("m2.etcd/member")).expect("wipe");
+    let _third = site.serve(2, &[HEAL, &site.cluster(3)]).await;
+    drop(first);
+    fs::write(site.place.path("m0.etcd/member/metastore/raft/CURRENT"), "damaged").expect("write");
+    let first = site.serve(0, &[HEAL, &site.cluster(1)]).await;
+    let healed = ids(&site).await;
+    let is_same: Vec<bool> = founded.iter().zip(&healed).map(|(old, new)| old == new).collect();
+    assert_eq!((is_same, healed.len()), (vec![false, true, false], 3));
+
+    drop(first);
+    let _first = site.serve(0, &[&site.cluster(1)]).await;
+    assert_eq!(ids(&site).await, healed);
+    for member in 0..3 {
+        assert_eq!(site.endpoint(member).get("key").await.as_deref(), Some("value"));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_majority_of_empty_members_waits_for_the_rest() {
+    let site = Site::new();
+    let flags = [HEAL, &site.cluster(3)];
+    let _running = [site.start(0, &flags), site.start(1, &flags)];
+    let waiting = format!("the cluster is forming: waiting for {} (", site.peer_url(2));
+    site.logged(0, &waiting).await;
+    site.logged(1, &waiting).await;
+    let _third = site.serve(2, &flags).await;
+    site.ready(0).await;
+    assert_eq!(ids(&site).await.len(), 3);
+    assert!((0..3).all(|member| !site.log(member).contains("under the new id")));
+}
