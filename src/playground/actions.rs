@@ -1,6 +1,8 @@
 //! Carries out commands, and reports their effect on a client.
 
-use super::{cluster::Cluster, input::Action, load::Load, member::Member};
+use std::{fs, time::Instant};
+
+use super::{cluster::Cluster, input::Action, load::Load, member::Member, refused};
 use crate::error::Fatal;
 
 /// Carries out an action on the member `id`, or on the action's default member.
@@ -15,6 +17,8 @@ pub async fn perform(
     match action {
         Action::Kill => observe(cluster, load, id, kill).await?,
         Action::Freeze => observe(cluster, load, id, freeze).await?,
+        Action::Cut => observe(cluster, load, id, cut).await?,
+        Action::Erase => observe(cluster, load, id, erase).await?,
         Action::Restart => observe(cluster, load, id, restart).await?,
         Action::Add => observe(cluster, load, id, add).await?,
         Action::Lead => observe(cluster, load, id, lead).await?,
@@ -47,7 +51,7 @@ async fn observe(
     outcome?;
     say!("clients: {summary}");
     if !can_write {
-        let (running, all) = (cluster.running().count(), cluster.members.len());
+        let (running, all) = (cluster.ids(Member::takes_part).len(), cluster.members.len());
         say!("writes fail: {running} of {all} members run, and a majority is {}", all / 2 + 1);
     } else if let Some(leader) = cluster.find_leader().await {
         say!("member {} leads", leader.id);
@@ -84,6 +88,46 @@ async fn freeze(cluster: &mut Cluster, id: Option<u16>) -> Result<(), Fatal> {
     if was_frozen { cluster.wait_ready(id).await } else { Ok(()) }
 }
 
+async fn cut(cluster: &mut Cluster, id: Option<u16>) -> Result<(), Fatal> {
+    let id = id.or(cluster.ids(Member::is_cut).pop());
+    let member = target(cluster, id).await?;
+    let id = member.id;
+    if let Some(relay) = member.relay.as_ref().filter(|relay| relay.is_cut()) {
+        relay.reconnect();
+        say!("connected member {id} again");
+        return if member.is_frozen { Ok(()) } else { cluster.wait_ready(id).await };
+    }
+    let present_id = cluster.present_id(id).await?;
+    if let Some(relay) = &cluster.member(id)?.relay {
+        relay.cut(present_id);
+    }
+    say!("cut member {id} off from the others");
+    Ok(())
+}
+
+async fn erase(cluster: &mut Cluster, id: Option<u16>) -> Result<(), Fatal> {
+    let id = match id {
+        Some(id) => cluster.member(id)?.id,
+        None => cluster.leader().await?.id,
+    };
+    let others = cluster.ids(|member| member.takes_part() && member.id != id);
+    if others.len() <= cluster.members.len() / 2 {
+        let what = format!("member {id} could not heal: no majority runs without it");
+        return Err(Fatal::new(what, "bring the others back, or `add` members"));
+    }
+    cluster.member(id)?.kill();
+    let data = cluster.dir.join(id.to_string());
+    fs::remove_dir_all(&data).map_err(refused(format!("delete {}", data.display())))?;
+    let begun = Instant::now();
+    cluster.spawn(id)?;
+    print_start("erased", cluster.member(id)?);
+    cluster.wait_ready(id).await?;
+    let took = begun.elapsed().as_secs_f64();
+    let new_id = cluster.present_id(id).await?;
+    say!("member {id} votes again after {took:.1} s, with the id {new_id:x}");
+    Ok(())
+}
+
 async fn restart(cluster: &mut Cluster, id: Option<u16>) -> Result<(), Fatal> {
     let mut ids = id.map_or_else(|| cluster.ids(|member| !member.is_running()), |id| vec![id]);
     if ids.is_empty() {
@@ -112,13 +156,14 @@ fn print_start(verb: &str, member: &Member) {
 
 async fn lead(cluster: &mut Cluster, id: Option<u16>) -> Result<(), Fatal> {
     let leader = cluster.leader().await?;
-    let others = cluster.ids(|member| member.is_running() && member.id != leader.id);
+    let others = cluster.ids(|member| member.takes_part() && member.id != leader.id);
     let next = others.iter().find(|&&other| other > leader.id).or(others.first()).copied();
     let id = id.or(next).ok_or_else(|| Fatal::new("no other member runs", "`add` starts one"))?;
-    let url = format!("{}/-/leader/{id}", leader.url);
+    let leader_url = leader.url.clone();
     if !cluster.member(id)?.is_running() {
         return Err(Fatal::new(format!("member {id} does not run"), "`restart` starts it"));
     }
+    let url = format!("{leader_url}/-/leader/{}", cluster.present_id(id).await?);
     cluster.http.post(url, String::new()).await.map_err(|cause| {
         Fatal::new(format!("member {id} did not take the lead: {cause}"), "see `status`")
     })?;

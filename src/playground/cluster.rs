@@ -11,10 +11,18 @@ use futures_util::future::join_all;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
-use super::{MAX_MEMBERS, PATIENCE, POLL, http::Http, layout::Layout, member::Member, refused};
+use super::{
+    MAX_MEMBERS, PATIENCE, POLL,
+    http::Http,
+    layout::Layout,
+    member::Member,
+    refused,
+    relay::{Cuts, Relay, free_port},
+};
 use crate::{
     config::{MIN_MEMORY_BYTES, Memory},
     error::Fatal,
+    node::REMOVED,
 };
 
 /// Time that members get to stop in order, before they are killed.
@@ -28,6 +36,7 @@ pub struct Cluster {
     pub http: Http,
     pub members: BTreeMap<u16, Member>,
     layout: Layout,
+    cuts: Cuts,
     /// Path of this program, looked up once: after a rebuild the system reports a deleted file.
     program: PathBuf,
 }
@@ -43,7 +52,7 @@ impl Cluster {
         layout.save(dir)?;
         let http = Http::new().map_err(refused("create an HTTP client"))?;
         let program = std::env::current_exe().map_err(refused("find this program"))?;
-        Ok(Self { dir: dir.to_owned(), http, members, layout, program })
+        Ok(Self { dir: dir.to_owned(), http, members, layout, cuts: Cuts::default(), program })
     }
 
     /// Starts all members, and waits until each is ready or has ended. Fails without a majority.
@@ -75,7 +84,16 @@ impl Cluster {
         let memory = Memory::derived().bytes() / self.members.len().max(1) as u64;
         command.arg(format!("--memory={}", memory.max(MIN_MEMORY_BYTES)));
         command.args((id > self.layout.founders).then_some("--join"));
-        self.member(id)?.spawn(command)
+        // People erase a member more often here than any disk fails.
+        command.args(["--auto-replace", "--auto-replace-limit=1000"]);
+        let port = free_port().map_err(refused("find a free port"))?;
+        command.arg(format!("--peer-host=127.0.0.1:{port}"));
+        let cuts = self.cuts.clone();
+        let member = self.member(id)?;
+        member.spawn(command)?;
+        let relay = Relay::open(id, member.ports[1], port, &cuts);
+        member.relay = Some(relay.map_err(refused(format!("listen at {}", member.peer_url)))?);
+        Ok(())
     }
 
     pub fn member(&mut self, id: u16) -> Result<&mut Member, Fatal> {
@@ -96,7 +114,15 @@ impl Cluster {
     }
 
     pub fn has_majority(&self) -> bool {
-        self.running().count() > self.members.len() / 2
+        self.ids(Member::takes_part).len() > self.members.len() / 2
+    }
+
+    /// Returns the id that a member has in the cluster. It gets another each time it heals itself.
+    pub async fn present_id(&mut self, id: u16) -> Result<u64, Fatal> {
+        let url = self.member(id)?.url.clone();
+        let status = self.http.page(&url, "status").await.unwrap_or_default();
+        let silent = || Fatal::new(format!("member {id} does not answer"), "see `status`");
+        status["id"].as_u64().ok_or_else(silent)
     }
 
     /// Returns whether these members serve clients. Promotes those that still join as learners.
@@ -145,7 +171,11 @@ impl Cluster {
 
     /// Returns the leader. The term decides, because a thawed member may still believe it leads.
     pub async fn find_leader(&self) -> Option<&Member> {
-        let leaders = self.statuses().await.into_iter().filter(|(_, own)| own["role"] == "leader");
+        let leaders = self
+            .statuses()
+            .await
+            .into_iter()
+            .filter(|(member, own)| own["role"] == "leader" && !member.is_cut());
         leaders.max_by_key(|(_, own)| own["term"].as_u64()).map(|(member, _)| member)
     }
 
@@ -183,14 +213,21 @@ impl Cluster {
         self.spawn(id).map(|()| id)
     }
 
-    /// Forgets the members that are down because a client has removed them from the cluster.
+    /// Ends and forgets the members that a client has removed from the cluster.
     pub async fn forget_removed(&mut self) -> Result<(), Fatal> {
+        let resting = self.statuses().await.into_iter().filter(|(_, own)| own["doubt"] == REMOVED);
+        for id in Vec::from_iter(resting.map(|(member, _)| member.id)) {
+            self.member(id)?.kill();
+            say!("member {id} ended (removed)");
+        }
         for id in self.ids(|member| member.pid().is_none()) {
             let Some(leader) = self.find_leader().await else { break };
             // The health check is a linearizable read, so the list after it is current.
             let Some(_) = self.http.page(&leader.url, "health").await else { break };
             let page = self.http.page(&leader.url, "members").await.unwrap_or_default();
-            if page["members"].as_array().is_some_and(|all| all.iter().all(|one| one["id"] != id)) {
+            let url = self.member(id)?.peer_url.clone();
+            let is_other = |listed: &Value| listed["peer_url"] != url;
+            if page["members"].as_array().is_some_and(|all| all.iter().all(is_other)) {
                 say!("member {id} was removed from the cluster");
                 self.members.remove(&id);
                 self.layout.members.remove(&id);
@@ -205,6 +242,7 @@ impl Cluster {
             let state = match member.pid() {
                 None => "down",
                 Some(_) if member.is_frozen => "frozen",
+                Some(_) if member.is_cut() => "cut off",
                 Some(_) => status["role"].as_str().unwrap_or("unknown"),
             };
             let pid = member.pid().map_or("-".to_owned(), |pid| pid.to_string());
@@ -223,6 +261,7 @@ impl Cluster {
     pub fn revive(&mut self) {
         self.report_exits();
         self.members.values_mut().for_each(|member| member.set_frozen(false));
+        self.cuts.send_modify(BTreeMap::clear);
         for id in self.ids(|member| member.pid().is_none()) {
             if let Err(error) = self.spawn(id) {
                 say!("error: {error}");

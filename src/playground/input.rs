@@ -30,6 +30,8 @@ pub enum Action {
     Write,
     Kill,
     Freeze,
+    Cut,
+    Erase,
     Restart,
     Add,
     Lead,
@@ -39,10 +41,12 @@ pub enum Action {
 }
 
 /// Actions with their names and descriptions. The first letter of a name is its key.
-const ACTIONS: [(Action, &str, &str); 9] = [
+const ACTIONS: [(Action, &str, &str); 11] = [
     (Action::Write, "write", "turn a steady load on or off"),
     (Action::Kill, "kill", "kill the leader"),
     (Action::Freeze, "freeze", "freeze the leader, or thaw a frozen member"),
+    (Action::Cut, "cut", "cut the leader off from the others, or connect a member again"),
+    (Action::Erase, "erase", "erase the leader's data, and let it heal itself"),
     (Action::Restart, "restart", "restart the members that do not run, or else the leader"),
     (Action::Add, "add", "add a member"),
     (Action::Lead, "lead", "move the lead to the next member"),
@@ -145,7 +149,7 @@ fn read_keys(commands: &mpsc::Sender<Parsed>) -> Option<()> {
             let line = match key {
                 CTRL_D => "quit".to_owned(),
                 b'1'..=b'9' => {
-                    say!("member {}: press k, f, r, l or a", digit.insert(char::from(key)));
+                    say!("member {}: press k, f, c, e, r, l or a", digit.insert(char::from(key)));
                     continue;
                 }
                 b'!'..=b'~' => format!("{} {}", char::from(key), digit.take().unwrap_or(' ')),

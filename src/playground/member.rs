@@ -14,7 +14,7 @@ use rustix::{
     process::{Pid, WaitId, WaitIdOptions, waitid},
 };
 
-use super::refused;
+use super::{refused, relay::Relay};
 use crate::error::Fatal;
 
 /// Member of the playground. Dropping it kills its process.
@@ -23,7 +23,9 @@ pub struct Member {
     pub url: String,
     pub peer_url: String,
     pub is_frozen: bool,
-    ports: [u16; 2],
+    /// Present while it has a process.
+    pub relay: Option<Relay>,
+    pub ports: [u16; 2],
     log: PathBuf,
     pid_file: PathBuf,
     child: Option<Child>,
@@ -34,7 +36,7 @@ impl Member {
     pub fn new(dir: &Path, id: u16, ports: [u16; 2]) -> Self {
         let [url, peer_url] = ports.map(|port| format!("http://127.0.0.1:{port}"));
         let [log, pid_file] = ["log", "pid"].map(|kind| dir.join(format!("store{id}.{kind}")));
-        Self { id, url, peer_url, is_frozen: false, ports, log, pid_file, child: None }
+        Self { id, url, peer_url, is_frozen: false, relay: None, ports, log, pid_file, child: None }
     }
 
     pub fn pid(&self) -> Option<u32> {
@@ -44,6 +46,16 @@ impl Member {
     /// Returns whether the member has a process that is not frozen.
     pub fn is_running(&self) -> bool {
         self.child.is_some() && !self.is_frozen
+    }
+
+    /// Returns whether the member is cut off from the others.
+    pub fn is_cut(&self) -> bool {
+        self.relay.as_ref().is_some_and(Relay::is_cut)
+    }
+
+    /// Returns whether the member runs and reaches the others.
+    pub fn takes_part(&self) -> bool {
+        self.is_running() && !self.is_cut()
     }
 
     /// Fails if a port is taken. Another program's answers would otherwise pass for the member's.
@@ -109,6 +121,7 @@ impl Member {
             let _is_gone = fs::remove_file(&self.pid_file);
         }
         self.is_frozen = false;
+        self.relay = None;
     }
 
     /// Returns how the process ended, once after it did.

@@ -7,6 +7,7 @@
 //! |---|---|
 //! | `layout` | ids and ports, kept in the data directory |
 //! | `member`, `cluster` | one process; all of them |
+//! | `relay` | the network between the members |
 //! | `input`, `actions` | keys, lines and signals; their effects |
 //! | `load`, `http` | the writing client and the final count; requests |
 
@@ -25,8 +26,13 @@ mod input;
 mod layout;
 mod load;
 mod member;
+mod relay;
 
-use std::{fmt::Display, path::Path, time::Duration};
+use std::{
+    fmt::Display,
+    path::Path,
+    time::{Duration, Instant},
+};
 
 use tokio::time::sleep;
 
@@ -42,6 +48,9 @@ pub const MAX_MEMBERS: u16 = 9;
 
 /// Interval at which processes and conditions are polled.
 const POLL: Duration = Duration::from_millis(50);
+
+/// Interval at which the playground looks for members that a client has removed.
+const REMOVAL_POLL: Duration = Duration::from_millis(500);
 
 /// Maximum wait for a cluster that has a majority. It is generous, because machines may be busy.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -89,6 +98,7 @@ async fn play(cluster: &mut Cluster, load: &Load) -> Result<(), Fatal> {
     print_first_commands(cluster);
     input.print_help();
     say!("\nready: {} of {} members run", cluster.running().count(), cluster.members.len());
+    let mut polled = Instant::now();
     loop {
         let command = tokio::select! {
             command = input.next() => Some(command),
@@ -96,7 +106,13 @@ async fn play(cluster: &mut Cluster, load: &Load) -> Result<(), Fatal> {
         };
         cluster.report_exits();
         let outcome = match command {
-            None => continue,
+            None => {
+                if polled.elapsed() >= REMOVAL_POLL && cluster.has_majority() {
+                    cluster.forget_removed().await?;
+                    polled = Instant::now();
+                }
+                continue;
+            }
             Some(Ok((Action::Quit, _))) => return Ok(()),
             Some(Ok((Action::Help, _))) => {
                 input.print_help();

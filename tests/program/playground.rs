@@ -150,6 +150,25 @@ async fn acknowledged_writes_survive_every_action() {
 }
 
 #[tokio::test]
+async fn acknowledged_writes_survive_a_cut_network_and_an_erased_member() {
+    let site = Site::new();
+    let (mut playground, _) = Playground::start(site.command("3"));
+    playground.ask("write", "load on");
+    playground.ask("erase 2", "member 2 votes again after");
+    assert_ne!(site.http(2).status("id").await, 2);
+    playground.ask("lead 2", "member 2 leads");
+    playground.ask("cut", "cut member 2 off");
+    site.http(1).put("key", "beside the cut").await;
+    assert_eq!(site.http(2).get_stale("key").await, None);
+    playground.ask("status", "cut off");
+    playground.ask("erase 1", "error: member 1 could not heal");
+    playground.ask("cut", "connected member 2 again");
+    assert_eq!(site.http(2).get("key").await.as_deref(), Some("beside the cut"));
+    let (acknowledged, present, code) = playground.end(Signal::SIGINT);
+    assert_eq!((present, code), (acknowledged, Some(0)));
+}
+
+#[tokio::test]
 async fn a_missing_write_fails_the_count() {
     let site = Site::new();
     let (mut playground, _) = Playground::start(site.command("1"));
@@ -169,7 +188,7 @@ async fn a_second_start_continues_with_the_present_members() {
     playground.ask("add", "added member 2");
     playground.ask("add", "added member 3");
     site.http(1).remove_member(2).await;
-    playground.until(|line| line.starts_with("member 2 ended"));
+    playground.until(|line| line == "member 2 was removed from the cluster");
     assert_eq!(playground.end(Signal::SIGTERM).2, Some(0));
 
     site.assert_refused(site.port + 1, "was made with --members 1 --port");
