@@ -1,7 +1,8 @@
-//! Kills, pauses and partitions the members of a cluster under load.
+//! Kills, pauses, wipes, damages and partitions the members of a cluster under load.
 //!
 //! Each round injects a network fault, then a process fault, then ends both, starts all members,
-//! and waits until each of them acknowledges writes again. No kind of fault repeats before every
+//! and waits until each of them votes and acknowledges writes again. A member that has lost its data
+//! gets no help: all run with `--auto-replace`. No kind of fault repeats before every
 //! other kind has occurred. While a fault lasts, the members that it has spared must go on, if they
 //! are a quorum.
 
@@ -28,6 +29,10 @@ use crate::{
 
 /// Minimum number of answered requests per minute of the run.
 const ANSWERS_PER_MINUTE: u64 = 2_000;
+
+/// Names of the counters of members that have healed themselves.
+const WIPES: &str = "wiped members healed";
+const DAMAGES: &str = "damaged members healed";
 
 /// Counters in the order in which they are shown, and their targets per minute.
 const PER_MINUTE: &[(&str, u64)] = &[
@@ -96,6 +101,9 @@ pub fn run(binary: &Path, options: &Options) -> Result<Figures> {
     for (name, target) in PER_MINUTE {
         figures.require(name, target * options.minutes);
     }
+    for name in [WIPES, DAMAGES] {
+        figures.require(name, options.minutes.div_ceil(3));
+    }
     // Each member is compared at two revisions.
     figures.require("equal hashes", 2 * options.members);
     let places = (1..=options.members).map(|id| network.place(id)).collect::<Result<_>>()?;
@@ -104,6 +112,8 @@ pub fn run(binary: &Path, options: &Options) -> Result<Figures> {
     group.set("--snapshot-count", "100");
     // Long enough for a wait for a silent leader to outlast the election by far.
     group.set("--request-timeout", "3s");
+    group.set("--auto-replace", "true");
+    group.set("--auto-replace-limit", "1000");
     let target = |id| Target { id, address: SocketAddr::new(address(id).into(), CLIENT_PORT) };
     let run = Run {
         options,
@@ -182,10 +192,9 @@ impl Run<'_> {
         let figures = Arc::clone(self.figures);
         let enough =
             || ["kills", "pauses", "partitions"].iter().all(|name| figures.is_reached(name));
-        // A short run may never draw this round.
-        let mut first = Some(round::Round::SILENT_LEADER);
+        let mut first = round::Round::FIRST.into_iter();
         while start.elapsed() < lasts || (!enough() && start.elapsed() < 2 * lasts) {
-            let round = first.take().unwrap_or_else(|| decks.draw(&mut self.dice));
+            let round = first.next().unwrap_or_else(|| decks.draw(&mut self.dice));
             if self.options.verbose {
                 println!("chaos: after {:.1} s: {round:?}", start.elapsed().as_secs_f64());
             }

@@ -20,6 +20,6 @@ fn one_minute(binary: &Path) -> Result<metastore_proof::Figures> {
 }
 
 #[test]
-fn a_cluster_survives_kills_pauses_and_partitions_under_load() {
+fn a_cluster_survives_kills_pauses_lost_data_and_partitions_under_load() {
     rounds::short("chaos", || one_minute(&find_binary(None)?));
 }

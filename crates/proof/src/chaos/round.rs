@@ -7,19 +7,23 @@ use std::{
     time::{Duration, Instant},
 };
 
+use rand::SeedableRng as _;
+use rand_chacha::ChaCha8Rng;
 use tokio::time::sleep;
 
 use super::{
-    Run,
+    DAMAGES, Run, WIPES,
     survivors::{self, Survivors},
 };
 use crate::{
     Result,
     faults::{
+        damage::{Victim, flip},
         delay::DelayProxy,
         network::{Broken, CLIENTS, PEER_PORT, address, proxy_port},
     },
     load::{Dice, Load},
+    process::within,
 };
 
 /// Network fault.
@@ -55,6 +59,10 @@ enum Hit {
     PauseLeader,
     /// SIGTERM, after which the process must end.
     Stop,
+    /// A kill, and the loss of the member's disk.
+    Wipe,
+    /// A kill, and flipped bits in files that every start reads.
+    Damage,
 }
 
 /// Draws faults at random, so that no kind repeats before every other kind has occurred.
@@ -72,9 +80,13 @@ pub struct Round {
 }
 
 impl Round {
-    /// The leader falls silent, as when its machine dies.
-    pub const SILENT_LEADER: Self =
-        Self { of_network: Break::Nothing, of_processes: Hit::PauseLeader };
+    /// Rounds that a short run may never draw. In the first, the leader falls silent, as when its
+    /// machine dies.
+    pub const FIRST: [Self; 3] = [
+        Self { of_network: Break::Nothing, of_processes: Hit::PauseLeader },
+        Self { of_network: Break::IsolateLeader, of_processes: Hit::Wipe },
+        Self { of_network: Break::Nothing, of_processes: Hit::Damage },
+    ];
 }
 
 impl Decks {
@@ -102,6 +114,8 @@ impl Decks {
                 Hit::Pause,
                 Hit::PauseLeader,
                 Hit::Stop,
+                Hit::Wipe,
+                Hit::Damage,
             ];
             dice.shuffle(&mut self.hits);
         }
@@ -129,6 +143,7 @@ const LONGEST_PAUSE_OF_A_MINUTE_MS: u64 = 10_000;
 impl Run<'_> {
     /// Injects the faults, ends them, and waits until all members acknowledge writes.
     pub(super) async fn round(&mut self, round: Round, load: &Load) -> Result<()> {
+        let former_ids = self.voter_ids().await?;
         let (broken, spared) = self.broken(round.of_network).await;
         let proxies = self.start_proxies(&broken).await?;
         self.network.set(&broken)?;
@@ -145,7 +160,46 @@ impl Run<'_> {
         drop(proxies);
         self.check_running()?;
         self.group.spawn_all()?;
-        self.recover(round, load).await
+        self.recover(round, load).await?;
+        let ids = self.voter_ids().await?;
+        let replaced = ids.difference(&former_ids).count() as u64;
+        match round.of_processes {
+            Hit::Wipe => self.figures.count(WIPES, replaced),
+            Hit::Damage => self.figures.count(DAMAGES, replaced),
+            _ if replaced > 0 => {
+                self.figures.violation(format!("{round:?} has replaced a member with sound data"));
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Waits until every member is a voter and ready. Returns their ids, which change as they heal.
+    async fn voter_ids(&self) -> Result<BTreeSet<u64>> {
+        within(RECOVERY_LIMIT, "every member votes", async || {
+            let mut ids = BTreeSet::new();
+            for endpoint in self.group.endpoints() {
+                endpoint.is_ready().await.then_some(())?;
+                ids.insert(endpoint.status().await?["id"].as_u64()?);
+            }
+            Some(ids)
+        })
+        .await
+    }
+
+    /// Destroys the data of a member that is down, if the fault does that.
+    fn destroy(&mut self, hit: Hit, id: u64) -> Result<()> {
+        let member = self.group.member_mut(id)?;
+        if hit == Hit::Wipe {
+            member.wipe()?;
+        } else if hit == Hit::Damage {
+            let mut dice = ChaCha8Rng::seed_from_u64(self.dice.number());
+            let victims = [Victim::Manifest, Victim::Current, Victim::RaftWal];
+            flip(&member.data(), self.dice.pick(&victims).unwrap_or(Victim::Current), &mut dice)?;
+            // A bit in the manifest's last record, or in a log that is flushed, may do no harm.
+            flip(&member.data(), Victim::Current, &mut dice)?;
+        }
+        Ok(())
     }
 
     async fn wait(&mut self, least_ms: u64, most_ms: u64) {
@@ -241,7 +295,7 @@ impl Run<'_> {
 
     async fn hit(&mut self, hit: Hit, survivors: &mut Survivors) -> Result<()> {
         let victims = match hit {
-            Hit::Kill | Hit::Pause | Hit::Stop => vec![self.any_member()],
+            Hit::Kill | Hit::Pause | Hit::Stop | Hit::Wipe | Hit::Damage => vec![self.any_member()],
             Hit::KillLeader | Hit::PauseLeader => vec![self.leader().await],
             Hit::KillAll => self.group.ids(),
         };
@@ -256,6 +310,7 @@ impl Run<'_> {
             } else {
                 self.group.member_mut(*id)?.kill();
                 self.figures.count("kills", 1);
+                self.destroy(hit, *id)?;
             }
         }
         self.endure(survivors, 0, 3_000).await?;
@@ -352,8 +407,8 @@ mod tests {
             rounds.iter().map(|round| format!("{:?}", round.of_network)).collect();
         assert_eq!(breaks.len(), 9);
         let hits: BTreeSet<String> =
-            rounds.iter().take(6).map(|round| format!("{:?}", round.of_processes)).collect();
-        assert_eq!(hits.len(), 6);
+            rounds.iter().take(8).map(|round| format!("{:?}", round.of_processes)).collect();
+        assert_eq!(hits.len(), 8);
     }
 
     #[test]

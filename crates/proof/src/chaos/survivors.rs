@@ -104,14 +104,17 @@ impl Survivors {
     /// Returns the leader and its term, if all survivors follow the same one among them.
     async fn common_leader(&self) -> Option<(u64, u64)> {
         let mut common = None;
+        let mut leader = None;
         for member in &self.members {
             let status = member.endpoint().ok()?.status().await?;
             let followed = (status["leader_id"].as_u64()?, status["term"].as_u64()?);
             if *common.get_or_insert(followed) != followed {
                 return None;
             }
+            // A member that has healed itself has another id in the cluster than here.
+            leader = leader.or((status["id"] == followed.0).then_some(member.id));
         }
-        common.filter(|(leader, _)| self.members.iter().any(|member| member.id == *leader))
+        Some((leader?, common?.1))
     }
 
     /// Returns the id of each survivor, and its time for all [`PROBES`].
