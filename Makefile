@@ -58,7 +58,7 @@ export PROTOC ?= /opt/homebrew/opt/protobuf@21/bin/protoc
 endif
 endif
 
-.PHONY: help run cluster build release test suites clients statements corners kubernetes products verify lint audit fix sim lifecycle mutants bench scale chaos powercut diskfaults upgrade fixtures abuse fuzz clean deps
+.PHONY: help run cluster build release test suites clients statements corners kubernetes manifests products verify lint audit fix sim lifecycle mutants bench scale chaos powercut diskfaults upgrade fixtures abuse fuzz clean deps
 
 help: ## list all targets
 	@grep -E '^[a-z]+:.*##' Makefile | sed 's/:.*## /	/' | expand -t 10
@@ -110,9 +110,14 @@ corners: deps ## start etcd 3.7 and metastore with DRAWS=n sets of odd settings 
 kubernetes: build ## run Kubernetes' own storage tests, each against NODES=n members (needs Go)
 	METASTORE_MEMBERS=$(NODES) scripts/kubernetes.sh "$(abspath $(BINARY))" "$(abspath $(TARGET_DIR))/kubernetes"
 
-products: build ## run Kubernetes' API server and Patroni on metastore (needs micromamba or conda)
+manifests: build ## check the Helm chart and the manifests, and run their pods as processes (needs root)
+	@scripts/deps.sh proof
+	scripts/manifests.sh "$(BINARY)"
+
+products: build ## run Kubernetes' API server, Patroni and kubeadm's pod on metastore (needs micromamba or conda)
 	tests/products/apiserver.sh "$(abspath $(BINARY))" "$(abspath $(TARGET_DIR))/products"
 	tests/products/patroni.sh "$(abspath $(BINARY))" "$(abspath $(TARGET_DIR))/products"
+	tests/products/kubeadm.sh "$(abspath $(BINARY))" "$(abspath $(TARGET_DIR))/products"
 
 verify: deps ## check formatting, lints and documentation
 	@scripts/deps.sh lint
@@ -144,7 +149,7 @@ mutants: deps ## mutation testing: check that the tests find each seeded bug (MU
 		the_tests_find_every_mutant --exact --nocapture
 
 # Jobs that run real processes are in a separate program, metastore-proof.
-chaos: build ## kill, pause and partition members under load for MINUTES=m (SEED=x repeats a schedule)
+chaos: build ## kill, pause, wipe, damage and partition members under load for MINUTES=m (SEED=x repeats a schedule)
 	@scripts/deps.sh proof
 	"$(PROOF)" chaos --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
 

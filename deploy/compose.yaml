@@ -1,20 +1,21 @@
 # Three members on one machine: docker compose -f deploy/compose.yaml up
 #
+# It needs the image of a release: docs/install.md.
 # Clients on this machine use the ports 12380, 22380 and 32380. Nobody else reaches them.
 name: metastore
 
 x-member: &member
   image: metastore:0.1.0
-  build:
-    context: ..
-    dockerfile: deploy/Dockerfile
-  # A member that was removed from the cluster exits with code 0 and stays stopped.
-  restart: on-failure
+  # A registry's image of this name would be a stranger's.
+  pull_policy: never
+  # Unlike on-failure, this also starts the members after a reboot.
+  restart: unless-stopped
   read_only: true
+  tmpfs: [/tmp]
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
   healthcheck:
-    test: [CMD, curl, -fsS, "http://127.0.0.1:12380/-/readyz"]
+    test: [CMD, metastore, health]
     interval: 10s
     timeout: 6s
     retries: 3
@@ -22,6 +23,7 @@ x-member: &member
 
 x-environment: &environment
   METASTORE_CLUSTER: "http://store1:12379,http://store2:12379,http://store3:12379"
+  METASTORE_AUTO_REPLACE: "true"
   METASTORE_HOST: 0.0.0.0
   METASTORE_PEER_HOST: 0.0.0.0
 

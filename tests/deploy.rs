@@ -102,6 +102,8 @@ fn yaml_and_json_files_are_valid() {
     let mut parsed = 0;
     for (path, text) in files() {
         match Path::new(&path).extension().and_then(|extension| extension.to_str()) {
+            // `scripts/manifests.sh` checks what the templates render.
+            Some("yaml") if path.contains("/templates/") => continue,
             Some("yml" | "yaml") => {
                 for event in Parser::new_from_str(&text) {
                     event.unwrap_or_else(|error| panic!("{path}: {error}"));

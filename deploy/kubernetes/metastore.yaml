@@ -1,23 +1,61 @@
-# Three members for Kubernetes 1.28 or newer. Pod metastore-N is the member with the id N.
-#
-# Build the image with deploy/Dockerfile, push it to a registry of yours, and name it in both places
-# that say `image`. docs/operations.md tells how to add and replace members.
+# Made of deploy/helm/metastore by scripts/manifests.sh. docs/kubernetes.md is the manual.
+---
+# Only members reach the peer port. Everybody reaches the others.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: metastore
+  labels: {app.kubernetes.io/name: metastore}
+spec:
+  podSelector:
+    matchLabels: {app.kubernetes.io/name: metastore}
+  policyTypes: [Ingress]
+  ingress:
+    - ports:
+        - {port: client}
+        - {port: monitoring}
+    - ports:
+        - {port: peer}
+      from:
+        - podSelector:
+            matchLabels: {app.kubernetes.io/name: metastore}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: metastore
+  labels: {app.kubernetes.io/name: metastore}
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {app.kubernetes.io/name: metastore}
+---
 apiVersion: v1
 kind: ConfigMap
 metadata:
   name: metastore
   labels: {app.kubernetes.io/name: metastore}
 data:
-  # Entries keep their ids, so that members can come and go. A member with data reads its own URL
-  # here, and the others from its data.
+  # The founders. Further pods ask these for admission, so the list need not follow the replicas.
   METASTORE_CLUSTER: >-
     1=http://metastore-1.metastore-peers:12379,
     2=http://metastore-2.metastore-peers:12379,
-    3=http://metastore-3.metastore-peers:12379
-  # "true" for pods that are added to a running cluster.
-  METASTORE_JOIN: "false"
-  # Compaction needs up to 4 GiB more for a while, and the raft log its own space.
-  METASTORE_QUOTA_BACKEND_BYTES: 8GiB
+    3=http://metastore-3.metastore-peers:12379,
+  METASTORE_AUTO_REPLACE: "true"
+  METASTORE_AUTO_COMPACTION_RETENTION: "1h"
+  METASTORE_QUOTA_BACKEND_BYTES: "8GiB"
+---
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata:
+  name: metastore-snapshots
+  labels: {app.kubernetes.io/name: metastore-snapshot}
+  # The back-ups outlast the release.
+  annotations: {helm.sh/resource-policy: keep}
+spec:
+  accessModes: [ReadWriteOnce]
+  resources:
+    requests: {storage: 50Gi}
 ---
 # For clients: leads to the members that are ready.
 apiVersion: v1
@@ -54,7 +92,7 @@ spec:
   serviceName: metastore-peers
   replicas: 3
   ordinals: {start: 1}
-  # The first start needs all members at once.
+  # The first start needs all founders at once.
   podManagementPolicy: Parallel
   selector:
     matchLabels: {app.kubernetes.io/name: metastore}
@@ -65,18 +103,12 @@ spec:
         prometheus.io/scrape: "true"
         prometheus.io/port: "12381"
         prometheus.io/path: /-/metrics
+        # Makes other options restart the pods.
+        checksum/options: "f3df27aa9201d92c"
     spec:
       automountServiceAccountToken: false
       # Variables of services, such as METASTORE_PORT, would look like options.
       enableServiceLinks: false
-      # Two members on one machine would fail together. A cluster of fewer machines, for tests,
-      # needs `preferred` here.
-      affinity:
-        podAntiAffinity:
-          requiredDuringSchedulingIgnoredDuringExecution:
-            - topologyKey: kubernetes.io/hostname
-              labelSelector:
-                matchLabels: {app.kubernetes.io/name: metastore}
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
@@ -84,18 +116,34 @@ spec:
         fsGroup: 10001
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
+      # Two members on one node would fail together.
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels: {app.kubernetes.io/name: metastore}
       containers:
         - name: metastore
           image: metastore:0.1.0
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
           envFrom:
             - configMapRef: {name: metastore}
           env:
+            - name: POD_NAME
+              valueFrom:
+                fieldRef: {fieldPath: metadata.name}
+            # Names the directory of the data. It is the member's id only for a founder, and only
+            # until that replaces itself.
             - name: METASTORE_ID
               valueFrom:
                 fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}
+            - name: METASTORE_ADVERTISE_PEER_URL
+              value: http://$(POD_NAME).metastore-peers:12379
             - {name: METASTORE_DATA_DIR, value: /var/lib/metastore}
-            # Clients get the host of the member's URL in METASTORE_CLUSTER. For clients outside of
-            # this namespace, append the namespace to the names there.
             - {name: METASTORE_HOST, value: 0.0.0.0}
             # Without this, a start would wait until the pod's own name has its new address.
             - {name: METASTORE_PEER_HOST, value: 0.0.0.0}
@@ -127,12 +175,11 @@ spec:
           resources:
             requests: {cpu: 500m, memory: 2Gi}
             limits: {memory: 2Gi}
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: data, mountPath: /var/lib/metastore}
+            - {name: tmp, mountPath: /tmp}
+      volumes:
+        - {name: tmp, emptyDir: {}}
   volumeClaimTemplates:
     - metadata:
         name: data
@@ -141,47 +188,7 @@ spec:
         resources:
           requests: {storage: 20Gi}
 ---
-apiVersion: policy/v1
-kind: PodDisruptionBudget
-metadata:
-  name: metastore
-  labels: {app.kubernetes.io/name: metastore}
-spec:
-  maxUnavailable: 1
-  selector:
-    matchLabels: {app.kubernetes.io/name: metastore}
----
-# Only members reach the peer port. Everybody reaches the others.
-apiVersion: networking.k8s.io/v1
-kind: NetworkPolicy
-metadata:
-  name: metastore
-  labels: {app.kubernetes.io/name: metastore}
-spec:
-  podSelector:
-    matchLabels: {app.kubernetes.io/name: metastore}
-  policyTypes: [Ingress]
-  ingress:
-    - ports:
-        - {port: client}
-        - {port: monitoring}
-    - ports:
-        - {port: peer}
-      from:
-        - podSelector:
-            matchLabels: {app.kubernetes.io/name: metastore}
----
-apiVersion: v1
-kind: PersistentVolumeClaim
-metadata:
-  name: metastore-snapshots
-  labels: {app.kubernetes.io/name: metastore-snapshot}
-spec:
-  accessModes: [ReadWriteOnce]
-  resources:
-    requests: {storage: 50Gi}
----
-# Saves a snapshot every night, and keeps the newest 14. If saving fails, nothing is deleted.
+# Saves a snapshot, and keeps the newest. If saving fails, nothing is deleted.
 # Copy the files to another place as well.
 apiVersion: batch/v1
 kind: CronJob
@@ -202,26 +209,32 @@ spec:
         spec:
           restartPolicy: Never
           automountServiceAccountToken: false
+          # Variables of services, such as METASTORE_PORT, would look like options.
           enableServiceLinks: false
           securityContext:
             runAsNonRoot: true
             runAsUser: 10001
             runAsGroup: 10001
             fsGroup: 10001
+            fsGroupChangePolicy: OnRootMismatch
             seccompProfile: {type: RuntimeDefault}
           containers:
             - name: save
               image: metastore:0.1.0
-              args: [snapshot, save, --dir, /snapshots, --keep, "14"]
-              env:
-                # With users, add METASTORE_USER and METASTORE_PASSWORD from a secret.
-                - {name: METASTORE_ENDPOINTS, value: "http://metastore:12380"}
               securityContext:
                 allowPrivilegeEscalation: false
                 readOnlyRootFilesystem: true
                 capabilities: {drop: [ALL]}
+              args: [snapshot, save, --dir, /snapshots, --keep, "14"]
+              # With users, this secret has METASTORE_USER and METASTORE_PASSWORD.
+              envFrom:
+                - secretRef: {name: metastore-backup-user, optional: true}
+              env:
+                - {name: METASTORE_ENDPOINTS, value: "http://metastore:12380"}
               volumeMounts:
                 - {name: snapshots, mountPath: /snapshots}
+                - {name: tmp, mountPath: /tmp}
           volumes:
             - name: snapshots
               persistentVolumeClaim: {claimName: metastore-snapshots}
+            - {name: tmp, emptyDir: {}}

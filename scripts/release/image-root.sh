@@ -12,6 +12,8 @@ copy() { install -D -m "$1" "$2" "$root$2"; }
 
 mkdir "$root"
 install -D "$program" "$root/usr/bin/metastore"
+mkdir -p "$root/usr/local/bin"
+ln -s ../../bin/metastore "$root/usr/local/bin/etcd"
 libraries=$(ldd "$program" | grep -o '/[^ ]*')
 libc=$(dirname "$(grep '/libc\.so' <<<"$libraries")")
 # Before 2.34, glibc loads the last three to resolve names.
@@ -32,8 +34,9 @@ for file in /etc/os-release /usr/share/common-licenses/{GPL-2,GPL-3,LGPL-2.1}; d
     copy 644 "$file"
 done
 
-echo 'metastore:x:10001:10001::/var/lib/metastore:/sbin/nologin' >"$root/etc/passwd"
-echo 'metastore:x:10001:' >"$root/etc/group"
+printf '%s:/sbin/nologin\n' root:x:0:0::/ metastore:x:10001:10001::/var/lib/metastore \
+    >"$root/etc/passwd"
+printf '%s\n' root:x:0: metastore:x:10001: >"$root/etc/group"
 echo 'hosts: files dns' >"$root/etc/nsswitch.conf"
 install -d -m 1777 "$root/tmp"
 install -d -m 700 "$root/var/lib/metastore"

@@ -50,6 +50,7 @@ archive() {
     install -D -m 644 -t "$tree/lib/systemd/system" deploy/systemd/*.{service,timer}
     install -D -m 644 -t "$share/metastore" deploy/systemd/*.env deploy/grafana/*.json \
         deploy/prometheus/*.rules.yml deploy/kubernetes/*.yaml
+    cp -R deploy/kubernetes/restore deploy/helm "$share/metastore/"
     install -D -m 644 -t "$doc" LICENSE README.md CHANGELOG.md CONTRIBUTING.md
     cp -R docs "$doc/"
     scripts/release/licenses.sh "$doc/licenses"
@@ -90,13 +91,15 @@ image() {
     pack 0 --create --file "$file" --directory "$root" --exclude=$data .
     pack 10001 --append --file "$file" --directory "$root" $data
     gzip --no-name -$level "$file"
-    sed "s/@VERSION@/$version/" deploy/image/Dockerfile >"$made/Dockerfile"
+    for file in deploy/image/*Dockerfile; do
+        sed "s/@VERSION@/$version/" "$file" >"$made/${file##*/}"
+    done
 }
 
 archive
 debian
 image
-(cd "$made" && sha256sum Dockerfile metastore* | tee SHA256SUMS)
+(cd "$made" && sha256sum Dockerfile etcd.Dockerfile metastore* | tee SHA256SUMS)
 mkdir -p "$out"
 mv "$made"/* "$out/"
 echo "release: the files are in $out" >&2
