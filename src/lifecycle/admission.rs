@@ -5,7 +5,7 @@
 //! next step follows from the members alone, so any leader continues where another has stopped.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
+    collections::{BTreeSet, VecDeque},
     ops::Range,
     time::Duration,
 };
@@ -78,37 +78,25 @@ pub struct Admissions {
     known: Vec<Member>,
     /// Additions within [`LIMIT_WINDOW`], the oldest first.
     additions: VecDeque<Addition>,
-    /// Time of the removal of each member that was to stay a learner, by its URL.
-    removed_learners: BTreeMap<String, Duration>,
+    /// URL of the last member that this leader has retired, if that was to stay a learner.
+    retired_learner: Option<String>,
 }
 
 impl Admissions {
     /// Returns the state at a start, with the maximum number of replacements of a member in an hour.
     pub fn new(limit: usize) -> Self {
-        Self {
-            limit,
-            known: Vec::new(),
-            additions: VecDeque::new(),
-            removed_learners: BTreeMap::new(),
-        }
+        Self { limit, known: Vec::new(), additions: VecDeque::new(), retired_learner: None }
     }
 
     /// Takes note of the present members.
     pub fn observe(&mut self, members: &Members, now: Duration) {
-        let is_recent = |at: Duration| now.saturating_sub(at) < LIMIT_WINDOW;
-        self.additions.retain(|addition| is_recent(addition.at));
-        self.removed_learners.retain(|_, at| is_recent(*at));
+        self.additions.retain(|addition| now.saturating_sub(addition.at) < LIMIT_WINDOW);
         let former = std::mem::replace(&mut self.known, members.members.clone());
         // The first list is no change.
         for member in members.members.iter().filter(|_| !former.is_empty()) {
             if former.iter().all(|known| known.id != member.id) {
                 let peer_url = member.peer_url.clone();
                 self.additions.push_back(Addition { id: member.id, peer_url, at: now });
-            }
-        }
-        for member in former.into_iter().filter(Member::stays_learner) {
-            if members.removed_ids.contains(&member.id) {
-                self.removed_learners.insert(member.peer_url, now);
             }
         }
     }
@@ -132,6 +120,7 @@ impl Admissions {
         let is_vacant =
             |it: &&Member| (it.learner && it.incarnation == 0) || mutant!(KeepLostIdentity);
         if let Some(vacant) = holder.filter(is_vacant) {
+            self.retired_learner.take_if(|url| *url == vacant.peer_url);
             return AdmissionStep::Admit(vacant.id);
         }
         // 4. One member at a time.
@@ -158,7 +147,7 @@ impl Admissions {
     }
 
     /// Removes the member whose place the applicant wants, if the cluster does without it.
-    fn retire(&self, holder: &Member, evidence: &Evidence) -> AdmissionStep {
+    fn retire(&mut self, holder: &Member, evidence: &Evidence) -> AdmissionStep {
         let is_corrupt = |id: u64| machine::is_marked_corrupt(&evidence.alarms, id);
         let is_sound = |id: u64| evidence.running.contains(&id) && !is_corrupt(id);
         let shown = name(holder.id);
@@ -172,6 +161,7 @@ impl Admissions {
         }
         let count = self.additions.iter().filter(|it| it.peer_url == holder.peer_url).count();
         if count < self.limit {
+            self.retired_learner = holder.stays_learner().then(|| holder.peer_url.clone());
             return AdmissionStep::Propose(Op::RemoveMember(RemoveMember { id: holder.id }));
         }
         if !is_corrupt(holder.id) {
@@ -195,7 +185,7 @@ impl Admissions {
         let is_unused = |id: &u64| !has_had(members, *id);
         let id = (first..ASSIGNED_IDS.end).chain(ASSIGNED_IDS).find(is_unused).unwrap_or(first);
         let (peer_url, more_peer_urls) = split_urls(&application.peer_urls);
-        let promote_when_caught_up = !self.removed_learners.contains_key(&peer_url);
+        let promote_when_caught_up = self.retired_learner.as_ref() != Some(&peer_url);
         let add = AddMember { id, peer_url, more_peer_urls, promote_when_caught_up };
         AdmissionStep::Propose(Op::AddMember(add))
     }

@@ -221,7 +221,9 @@ pub(super) fn older_copy_and_applying(older_copy: &Fatal) -> String {
 }
 
 pub(super) fn no_quorum_to_join(witness: &Report, damage: Option<&Damage>) -> String {
-    let what = damage.map_or("this member has no data", |damage| &damage.what);
+    let what = damage.map_or("this member has no data".to_owned(), |damage| {
+        format!("{} (its next start tries the data again)", damage.what)
+    });
     format!(
         "{what}; it joins once a quorum runs, but the cluster of {} has none; start its other \
          members; if their data are lost too, recover from the member with the newest data \
@@ -254,9 +256,9 @@ pub(super) fn damaged_alone(damage: &Damage) -> String {
     )
 }
 
-pub(super) fn damaged_rival(peer: &Report) -> String {
+pub(super) fn unfit_rival(peer: &Report) -> String {
     format!(
-        "the data of this member are damaged, and {} has another log; keep the data directory, which \
+        "this member cannot go on with its data, and {} has another log; keep the data directory, which \
          may hold writes that the others lack; move it away to let this member join them",
         place(peer)
     )

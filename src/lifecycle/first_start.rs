@@ -37,7 +37,7 @@ impl Lifecycle {
         let running = survey.running(Some(founders.cluster_id));
         let fits = |peer: &Report| peer.lineage.fits(&own.lineage);
         if running.clone().any(|peer| fits(peer) && peer.has_removed(self.options.id)) {
-            return match self.options.applicant.is_some() && self.replicated.is_some() {
+            return match self.heals() && self.replicated.is_some() {
                 true => self.leave(effects),
                 false => effects.push(Effect::Refuse(advice::removed_before(self.options.id))),
             };

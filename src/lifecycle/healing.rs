@@ -38,9 +38,32 @@ pub struct Damage {
 }
 
 impl Lifecycle {
+    pub(super) fn heals(&self) -> bool {
+        self.options.applicant.is_some()
+    }
+
+    /// Returns a member of a working cluster with another id that lists this member. This member has
+    /// then lost its data, and has founded a cluster while it could not reach that one. A force is
+    /// meant to serve beside its former cluster, and gives its own an origin.
+    pub(super) fn former_cluster<'a>(
+        &self,
+        own: &Report,
+        survey: &'a Survey,
+    ) -> Option<&'a Report> {
+        let urls = self.own_urls();
+        let lists_this = |peer: &Report| {
+            let listed = machine::member(peer.members(), self.options.id);
+            listed.is_some_and(|listed| urls.contains(&listed.peer_url))
+        };
+        let mut others =
+            survey.running(None).filter(|it| it.hello.cluster_id != own.hello.cluster_id);
+        let former = others.find(|peer| lists_this(peer) && survey.has_quorum(peer, None));
+        former.filter(|_| self.heals() && own.members().origin.is_empty())
+    }
+
     /// Returns whether this member heals itself, and has no data that it can open.
     pub(super) fn is_homeless(&self) -> bool {
-        self.options.applicant.is_some() && self.replicated.is_none()
+        self.heals() && self.replicated.is_none()
     }
 
     pub(super) fn damage(&self) -> Option<&Damage> {
@@ -50,7 +73,7 @@ impl Lifecycle {
     /// Returns whether this member wants a new place in its cluster.
     pub(super) fn wants_admission(&self) -> bool {
         let is_unfit = |it: &Replicated| self.is_outdated || it.is_marked_corrupt;
-        self.options.applicant.is_some() && self.replicated.as_ref().is_none_or(is_unfit)
+        self.heals() && self.replicated.as_ref().is_none_or(is_unfit)
     }
 
     /// Looks for the cluster of a member without usable data. Returns whether the member may go on to
@@ -117,9 +140,8 @@ impl Lifecycle {
             return;
         }
         let own = self.own_report();
-        let works =
-            |peer: &&Report| peer.lineage.fits(&own.lineage) && survey.has_quorum(peer, None);
-        let side = survey.running(self.cluster_id()).find(works);
+        let working = survey.running(self.cluster_id()).filter(|it| survey.has_quorum(it, None));
+        let side = working.max_by_key(|peer| peer.lineage.fits(&own.lineage));
         if let Some(side) = side.filter(|_| self.wants_admission()) {
             self.apply(side, survey, effects);
         } else if self.doubt().is_none() && has_lost_majority(&own, survey) {
@@ -130,8 +152,8 @@ impl Lifecycle {
     /// Sends the application to the leader of a member's side.
     fn apply(&mut self, side: &Report, survey: &Survey, effects: &mut Vec<Effect>) {
         let Some(applicant) = &self.options.applicant else { return };
-        if self.damage().is_some_and(|damage| !damage.lineage.fits(&side.lineage)) {
-            return effects.push(Effect::Warn(advice::damaged_rival(side)));
+        if self.own_data().is_some_and(|lineage| !lineage.fits(&side.lineage)) {
+            return effects.push(Effect::Warn(advice::unfit_rival(side)));
         }
         // Taking turns gets past a former leader that does not know of its successor yet.
         let leaders: Vec<_> = survey.leaders_of(side).collect();

@@ -28,7 +28,7 @@
 //! 7. A member is replaced only while a sound quorum runs without it, no other member is joining,
 //!    and the applicant is the process at its URL.
 //! 8. Data are set aside only once a quorum has all their committed entries, and deleted only once
-//!    newer data of the same cluster are set aside. Damaged data of unknown lineage are set aside
+//!    further data of the same cluster are set aside. Damaged data of unknown lineage are set aside
 //!    too, but never deleted.
 //! 9. Members found a cluster only if all listed ones are there, and none knows of a cluster.
 
@@ -152,7 +152,7 @@ impl Lifecycle {
             Event::BindAnswered(url, answer) => self.finish_joining(&url, answer, effects),
             Event::AdmissionAnswered(answer) => self.take_admission(answer, effects),
             Event::Called(cluster_id, url) => {
-                let is_of_interest = self.cluster_id() == Some(cluster_id) || self.is_homeless();
+                let is_of_interest = self.cluster_id() == Some(cluster_id) || self.heals();
                 if is_of_interest && self.callers.len() < MAX_CONTACTS {
                     self.callers.insert(url);
                 }
@@ -222,7 +222,7 @@ impl Lifecycle {
         let contacts = self.contacts.iter().map(|contact| contact.url.clone());
         let mut urls = self.listed_urls();
         urls.extend(flags.chain(contacts).chain(self.callers.iter().cloned()));
-        for report in survey.running(self.cluster_id().filter(|_| !self.is_homeless())) {
+        for report in survey.running(self.cluster_id().filter(|_| !self.heals())) {
             urls.extend(report.members().members.iter().flat_map(Member::peer_urls));
         }
         // A report can end this member. So in a cluster with TLS it must come with a certificate.
@@ -378,7 +378,7 @@ impl Lifecycle {
 
     fn run(&mut self, effects: &mut Vec<Effect>) {
         if !std::mem::replace(&mut self.runs, true) {
-            if self.options.applicant.is_some() {
+            if self.heals() {
                 // It tells whose data these are, should they be damaged.
                 effects.push(Effect::StoreLineage(self.lineage.clone()));
             }

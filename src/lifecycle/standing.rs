@@ -45,7 +45,7 @@ impl Lifecycle {
     /// an operator has removed it while it served.
     pub(super) fn leave(&mut self, effects: &mut Vec<Effect>) {
         self.mark(Mark::Removed, effects);
-        if self.options.applicant.is_none() || (self.has_served && self.asked.is_none()) {
+        if !self.heals() || (self.has_served && self.asked.is_none()) {
             return effects.push(Effect::Leave);
         }
         self.is_outdated = true;
@@ -104,7 +104,7 @@ impl Lifecycle {
                 let known = PeerStates::from(peer.hello.peer_states.clone()?);
                 Some((peer, self.older_copy(peer.hello.member_id, known.of(self.options.id)?)?))
             })?;
-        if !self.runs && self.options.applicant.is_none() && survey.has_quorum(witness, None) {
+        if !self.runs && !self.heals() && survey.has_quorum(witness, None) {
             return Some(older_copy);
         }
         self.withdraw_outdated(&older_copy, effects);
@@ -138,7 +138,7 @@ impl Lifecycle {
                 && !(has_quorum && (outranking(own, rival).is_some() || mutant!(ServeBesideRival)))
         });
         let is_forced = |rival: &Report| rival.lineage.shares_founding(&own.lineage);
-        if let Some(rival) = threat {
+        if let Some(rival) = threat.or_else(|| self.former_cluster(own, survey)) {
             // The next start must find the rival before it serves.
             let listed = self.listed_urls();
             let unlisted = entries(&rival.members().members).filter(|it| !listed.contains(&it.url));

@@ -109,7 +109,7 @@ impl Parts {
     /// Logs that this member was removed from its cluster.
     pub(super) fn log_removal(&self) {
         slog::info!(self.logger, "removed from the cluster");
-        if self.config.etcd_member.is_some() {
+        if self.config.etcd_member.is_some() && self.config.healing.is_none() {
             // In etcd's words, because start scripts wait for them.
             slog::warn!(self.logger, "server error";
                 "error" => "the member has been permanently removed from the cluster");

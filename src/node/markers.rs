@@ -43,8 +43,9 @@ impl Marker {
 
     /// Returns the text, or `None` if the file does not exist.
     pub fn read(self, dir: &Path) -> Result<Option<String>, Fatal> {
-        match fs::read_to_string(self.path(dir)) {
-            Ok(text) => Ok(Some(text)),
+        match fs::read(self.path(dir)) {
+            // Bytes that are no text are damage, which the parsers report.
+            Ok(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).into_owned())),
             Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(cause) => Err(self.failure("read", dir, cause)),
         }

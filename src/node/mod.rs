@@ -84,7 +84,7 @@ use crate::{
         listener::{self, Sockets},
         tls::Acceptor,
     },
-    proto::Members,
+    proto::{Identity, Members},
     raftlog::{Recovered, Watermark},
     replica::Event,
     storage::rocks::{Budget, RocksEngine},
@@ -110,6 +110,7 @@ use admission::AdmissionDesk;
 use closing::StreamShutdown;
 use data_dir::DataDir;
 use handle::{NodeState, Phase};
+use markers::Marker;
 use service::Service;
 use start::{
     disk::Disk,
@@ -435,6 +436,12 @@ fn storage_budget(config: &Config) -> Budget {
 
 fn check_identity(config: &Config, recovered: &Recovered) -> Result<(), Fatal> {
     match &recovered.identity {
+        Some(Identity { member_id: id, .. })
+            if *id != config.id && lifecycle::ASSIGNED_IDS.contains(id) =>
+        {
+            let file = Marker::ASSIGNED_ID.path(&config.node_dir());
+            Err(Fatal::corrupt(format!("{} does not hold this member's id {id:x}", file.display())))
+        }
         Some(identity) if identity.member_id != config.id => Err(Fatal::new(
             format!(
                 "the data directory {} belongs to member {}, not to member {}",

@@ -39,7 +39,7 @@ const APPLYING: &str = "applying";
 /// When another process uses the data, or the disk refuses.
 pub fn resume(config: &mut Config) -> Result<bool, Fatal> {
     let dir = config.node_dir();
-    let assigned = finish_setting_aside(&dir)?;
+    let assigned = unless_damaged(config, finish_setting_aside(&dir))?;
     // Each finding counts for one start, so that a start by hand tries the data again.
     let damage = Marker::DAMAGED.read(&dir)?;
     if damage.is_some() {
@@ -55,6 +55,20 @@ pub fn resume(config: &mut Config) -> Result<bool, Fatal> {
         config.assign_id(assigned.unwrap_or(config.id));
     }
     Ok(assigned.is_some() || is_damaged)
+}
+
+/// Returns a stored id, or none if it is damaged and this member heals itself. The start then finds
+/// that its data belong to another id, which is damage like any other.
+///
+/// # Errors
+/// Any other error in `id`.
+pub fn unless_damaged(
+    config: &Config,
+    id: Result<Option<u64>, Fatal>,
+) -> Result<Option<u64>, Fatal> {
+    id.or_else(
+        |fatal| if config.healing.is_some() && fatal.is_damage() { Ok(None) } else { Err(fatal) },
+    )
 }
 
 /// Moves a member's data aside if the previous start has decided so. Returns its assigned id.
@@ -142,7 +156,9 @@ pub(super) fn databases_dir(config: &Config) -> Result<PathBuf, Fatal> {
     let dir = config.node_dir();
     let applying = dir.join(APPLYING);
     if own_files::is_part_of_database(&applying.join(own_files::RAFT)) {
-        Step::Delete(applying.clone()).run()?;
+        Step::Delete(applying.join(own_files::RAFT)).run()?;
+        Step::DeleteIfEmpty(applying.join(own_files::SNAP)).run()?;
+        Step::DeleteIfEmpty(applying.clone()).run()?;
     }
     Ok(if config.damage().is_some() { applying } else { dir })
 }

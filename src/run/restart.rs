@@ -4,7 +4,7 @@
 //! may hold one in a thread that cannot be cancelled. The process keeps its id, so supervisors and
 //! containers notice nothing.
 
-use std::{env, os::unix::process::CommandExt as _, process::Command};
+use std::{env, os::unix::process::CommandExt as _, path::PathBuf, process::Command};
 
 use crate::error::Fatal;
 
@@ -15,7 +15,7 @@ pub fn restart_if_asked(fatal: Fatal) -> Fatal {
         return fatal;
     }
     let mut arguments = env::args_os();
-    let cause = match env::current_exe() {
+    let cause = match env::current_exe().map(present_program) {
         // The name decides whose flags the program takes.
         Ok(program) => {
             Command::new(program).arg0(arguments.next().unwrap_or_default()).args(arguments).exec()
@@ -23,4 +23,10 @@ pub fn restart_if_asked(fatal: Fatal) -> Fatal {
         Err(cause) => cause,
     };
     Fatal { what: format!("{}, and cannot start itself again: {cause}", fatal.what), ..fatal }
+}
+
+/// Returns the path of the program that stands where this one did. Linux marks a path whose file an
+/// upgrade has replaced (proc_pid_exe(5)).
+fn present_program(path: PathBuf) -> PathBuf {
+    path.to_str().and_then(|path| path.strip_suffix(" (deleted)")).map_or(path.clone(), Into::into)
 }

@@ -146,3 +146,14 @@ fn a_member_that_is_removed_while_it_serves_stays_out_until_its_next_start() {
         assert!(world.is_whole());
     }
 }
+
+#[test]
+fn a_lone_founder_that_was_wiped_stops_when_its_cluster_returns() {
+    let mut world = grown(healing((3, 1, true)));
+    world.all().for_each(|at| assert!(world.act(Action::Stop, at)));
+    world.act(Action::Wipe, 0);
+    (0..3).for_each(|_| world.survey(0));
+    assert!(world.serves(0), "it lists only itself, and nobody calls");
+    world.heal();
+    assert!(!world.serves(0) && world.process_mut(0).warning.contains("founded twice"));
+}

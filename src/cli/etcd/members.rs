@@ -35,8 +35,9 @@ pub(super) fn identify(given: &mut Given, config: &mut Config) -> Result<(), Fat
         healing.peer_urls = checked(PEER_URLS, &advertised(given, PEER_URLS, "listen-peer-urls"))?;
     }
     // Before the id is read, because it leaves with the data.
-    let assigned = replacement::finish_setting_aside(&own.dir)?;
-    match stored_member_id(&own.dir)? {
+    let assigned =
+        replacement::unless_damaged(config, replacement::finish_setting_aside(&own.dir))?;
+    match replacement::unless_damaged(config, stored_member_id(&own.dir))? {
         Some(id) => {
             config.id = id;
             if dir.takes_url_from_flags() && given.get(PEER_URLS).is_some() {

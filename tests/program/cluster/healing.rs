@@ -104,6 +104,22 @@ async fn outdated_damaged_and_corrupt_data_are_set_aside_and_only_the_newest_sta
 }
 
 #[tokio::test]
+async fn damaged_markers_heal_and_the_files_of_others_stay() {
+    let mut cluster = start(3, &[]).await;
+    let data = cluster.node(3).data();
+    fs::create_dir(data.join("applying")).expect("a directory");
+    fs::write(data.join("applying/notes.txt"), "").expect("write");
+    let mut id = 3;
+    for marker in ["lineage", "assigned-id"] {
+        cluster.node_mut(3).kill();
+        fs::write(data.join(marker), b"\xff\xfe\x80").expect("write");
+        cluster.node_mut(3).spawn();
+        id = healed(&cluster, 3, id).await;
+    }
+    assert!(data.join("applying/notes.txt").exists());
+}
+
+#[tokio::test]
 async fn damaged_data_stay_in_place_until_a_quorum_runs_without_them() {
     let mut cluster = start(3, &[]).await;
     cluster.node_mut(2).kill();
