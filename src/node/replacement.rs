@@ -39,6 +39,10 @@ const APPLYING: &str = "applying";
 /// When another process uses the data, or the disk refuses.
 pub fn resume(config: &mut Config) -> Result<bool, Fatal> {
     let dir = config.node_dir();
+    // A first start creates the directory later, and says why if it cannot.
+    if !dir.is_dir() {
+        return Ok(false);
+    }
     let assigned = unless_damaged(config, finish_setting_aside(&dir))?;
     // Each finding counts for one start, so that a start by hand tries the data again.
     let damage = Marker::DAMAGED.read(&dir)?;
