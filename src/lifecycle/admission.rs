@@ -4,11 +4,7 @@
 //! an ordinary command: the former member is removed, and a learner is added under a new id. The
 //! next step follows from the members alone, so any leader continues where another has stopped.
 
-use std::{
-    collections::{BTreeSet, VecDeque},
-    ops::Range,
-    time::Duration,
-};
+use std::{collections::BTreeSet, ops::Range, time::Duration};
 
 use super::advice::name;
 use crate::{
@@ -26,7 +22,8 @@ pub const ASSIGNED_IDS: Range<u64> = 1 << 32..1 << 36;
 /// Maximum number of members up to which others may add themselves.
 const MAX_MEMBERS: usize = 9;
 
-/// Time for which an addition counts towards the limit on replacements.
+/// Time for which an addition counts towards the limit on replacements, and for which the role of a
+/// removed learner passes to its successor.
 const LIMIT_WINDOW: Duration = Duration::from_secs(60 * 60);
 
 /// Time for which a learner counts as joining after its addition, although it has not connected.
@@ -60,45 +57,52 @@ pub enum AdmissionStep {
     Refuse(String),
 }
 
-/// Addition of a member, as this member has seen it.
+/// Addition or removal of a member, as this member has seen it.
 #[derive(Debug, Clone)]
-struct Addition {
+struct Change {
     id: u64,
     peer_url: String,
     at: Duration,
 }
 
 /// Decides about applications. Every member follows the changes of the members, so that the limit on
-/// replacements outlasts a change of the leader.
+/// replacements and the role of a learner outlast a change of the leader.
 #[derive(Debug, Clone)]
 pub struct Admissions {
     /// Maximum number of additions at one URL within [`LIMIT_WINDOW`].
     limit: usize,
     /// Members at the last call of `observe`.
     known: Vec<Member>,
-    /// Additions within [`LIMIT_WINDOW`], the oldest first.
-    additions: VecDeque<Addition>,
-    /// URL of the last member that this leader has retired, if that was to stay a learner.
-    retired_learner: Option<String>,
+    /// Additions within [`LIMIT_WINDOW`].
+    additions: Vec<Change>,
+    /// Removals within [`LIMIT_WINDOW`] of learners that were to stay learners, and whose URLs no
+    /// member has had since.
+    removed_learners: Vec<Change>,
 }
 
 impl Admissions {
     /// Returns the state at a start, with the maximum number of replacements of a member in an hour.
     pub fn new(limit: usize) -> Self {
-        Self { limit, known: Vec::new(), additions: VecDeque::new(), retired_learner: None }
+        Self { limit, known: Vec::new(), additions: Vec::new(), removed_learners: Vec::new() }
     }
 
     /// Takes note of the present members.
     pub fn observe(&mut self, members: &Members, now: Duration) {
-        self.additions.retain(|addition| now.saturating_sub(addition.at) < LIMIT_WINDOW);
-        let former = std::mem::replace(&mut self.known, members.members.clone());
+        let present = &members.members;
+        let former = std::mem::replace(&mut self.known, present.clone());
+        let change = |it: &Member| Change { id: it.id, peer_url: it.peer_url.clone(), at: now };
         // The first list is no change.
-        for member in members.members.iter().filter(|_| !former.is_empty()) {
-            if former.iter().all(|known| known.id != member.id) {
-                let peer_url = member.peer_url.clone();
-                self.additions.push_back(Addition { id: member.id, peer_url, at: now });
-            }
+        if !former.is_empty() {
+            let added = present.iter().filter(|new| former.iter().all(|old| old.id != new.id));
+            self.additions.extend(added.map(change));
         }
+        let removed = former.iter().filter(|old| machine::member(members, old.id).is_none());
+        self.removed_learners.extend(removed.filter(|old| old.stays_learner()).map(change));
+
+        let is_recent = |change: &Change| now.saturating_sub(change.at) < LIMIT_WINDOW;
+        let is_unused = |url: &str| present.iter().all(|member| member.peer_url != url);
+        self.additions.retain(is_recent);
+        self.removed_learners.retain(|removal| is_recent(removal) && is_unused(&removal.peer_url));
     }
 
     /// Returns the next step for an application.
@@ -120,7 +124,6 @@ impl Admissions {
         let is_vacant =
             |it: &&Member| (it.learner && it.incarnation == 0) || mutant!(KeepLostIdentity);
         if let Some(vacant) = holder.filter(is_vacant) {
-            self.retired_learner.take_if(|url| *url == vacant.peer_url);
             return AdmissionStep::Admit(vacant.id);
         }
         // 4. One member at a time.
@@ -147,7 +150,7 @@ impl Admissions {
     }
 
     /// Removes the member whose place the applicant wants, if the cluster does without it.
-    fn retire(&mut self, holder: &Member, evidence: &Evidence) -> AdmissionStep {
+    fn retire(&self, holder: &Member, evidence: &Evidence) -> AdmissionStep {
         let is_corrupt = |id: u64| machine::is_marked_corrupt(&evidence.alarms, id);
         let is_sound = |id: u64| evidence.running.contains(&id) && !is_corrupt(id);
         let shown = name(holder.id);
@@ -161,7 +164,6 @@ impl Admissions {
         }
         let count = self.additions.iter().filter(|it| it.peer_url == holder.peer_url).count();
         if count < self.limit {
-            self.retired_learner = holder.stays_learner().then(|| holder.peer_url.clone());
             return AdmissionStep::Propose(Op::RemoveMember(RemoveMember { id: holder.id }));
         }
         if !is_corrupt(holder.id) {
@@ -185,7 +187,7 @@ impl Admissions {
         let is_unused = |id: &u64| !has_had(members, *id);
         let id = (first..ASSIGNED_IDS.end).chain(ASSIGNED_IDS).find(is_unused).unwrap_or(first);
         let (peer_url, more_peer_urls) = split_urls(&application.peer_urls);
-        let promote_when_caught_up = self.retired_learner.as_ref() != Some(&peer_url);
+        let promote_when_caught_up = self.removed_learners.iter().all(|it| it.peer_url != peer_url);
         let add = AddMember { id, peer_url, more_peer_urls, promote_when_caught_up };
         AdmissionStep::Propose(Op::AddMember(add))
     }

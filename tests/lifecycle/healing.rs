@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use metastore::proto::Application;
+use metastore::{
+    machine,
+    proto::{Application, Member},
+};
 
 use super::{
     Shape,
@@ -156,4 +159,27 @@ fn a_lone_founder_that_was_wiped_stops_when_its_cluster_returns() {
     assert!(world.serves(0), "it lists only itself, and nobody calls");
     world.heal();
     assert!(!world.serves(0) && world.process_mut(0).warning.contains("founded twice"));
+}
+
+/// Returns the member that the cluster lists for a wiped machine, before it could be promoted.
+fn admitted(world: &mut World, at: usize) -> Member {
+    world.act(Action::Wipe, at);
+    (0..3).for_each(|_| world.survey(at));
+    let id = world.listed_by(0, at).expect("an admission");
+    machine::member(&world.data_mut(0).members(), id).expect("a member").clone()
+}
+
+#[test]
+fn a_learner_stays_one_although_another_leader_has_removed_it() {
+    let mut world = grown(healing((3, 3, true)));
+    assert!(world.commit(0, |members| members.members[2].learner = true));
+    assert!(world.act(Action::Stop, 2));
+    // The leader that admits it has only seen this removal in its log.
+    assert!(world.act(Action::Remove, 2));
+    assert!(admitted(&mut world, 2).stays_learner());
+
+    // The role ends with a promotion, which the model's next write is.
+    world.heal();
+    assert!(world.is_whole());
+    assert!(!admitted(&mut world, 2).stays_learner());
 }
