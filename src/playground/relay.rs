@@ -128,7 +128,7 @@ impl Connection {
         tokio::select! {
             ended = self.pass(from_caller, to_member) => ended,
             ended = self.pass(from_member, to_caller) => ended,
-            // Nobody repeats the lost bytes, so the connection ends with the cut.
+            // The connection ends with the cut, because the bytes that it has lost are not sent again.
             _ = cuts.wait_for(is_broken) => Ok(()),
         }
     }
