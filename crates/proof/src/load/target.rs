@@ -89,6 +89,8 @@ pub fn ended(status: &Status) -> std::result::Result<End, String> {
             Code::Unavailable,
             "etcdserver: no leader" | "etcdserver: leader changed" | "etcdserver: server stopped"
         ) | (Code::ResourceExhausted, "etcdserver: too many requests")
+            // A member that heals itself is a learner for a moment, and refuses calls at once.
+            | (Code::FailedPrecondition, "etcdserver: rpc not supported for learner")
     );
     if not_applied {
         return Ok(End::NotApplied);
@@ -117,6 +119,9 @@ mod tests {
         assert_eq!(status("etcdserver: no leader"), Ok(End::NotApplied));
         assert_eq!(status("etcdserver: request timed out"), Ok(End::Unknown));
         assert_eq!(status("tcp connect error"), Ok(End::Unknown));
+        let learner = Status::failed_precondition("etcdserver: rpc not supported for learner");
+        assert_eq!(ended(&learner), Ok(End::NotApplied));
+        assert!(ended(&Status::failed_precondition("another condition")).is_err());
         assert_eq!(ended(&Status::cancelled("h2")), Ok(End::Unknown));
         assert!(ended(&Status::data_loss("etcdserver: corrupt cluster")).is_err());
         assert!(ended(&Status::internal("this is a defect, please report it")).is_err());
