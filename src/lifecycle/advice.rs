@@ -53,7 +53,10 @@ pub(super) fn removed_before(id: u64) -> Fatal {
     let id = name(id);
     Fatal::new(
         format!("member {id} has already been bootstrapped and removed; ids are never reused"),
-        format!("{hint}add this node under a new id, then start it as the addition prints it"),
+        format!(
+            "{hint}keep any data that it has aside; add this node under a new id, then start it as \
+             the addition prints it"
+        ),
     )
 }
 

@@ -141,6 +141,20 @@ fn explore_all(shapes: &[Shape], make: fn(Shape) -> World) {
     }
 }
 
+#[test]
+fn a_removal_before_the_first_start_advises_keeping_imported_data() {
+    let mut world = grown(empty((3, 3, false)));
+    world.all().for_each(|at| assert!(world.act(Action::Stop, at)));
+    assert!(world.act(Action::Import, 2) && world.act(Action::Stop, 2));
+    assert!(world.act(Action::Import, 0) && world.act(Action::Import, 1));
+    world.settle();
+    assert!(world.act(Action::Remove, 2));
+    // The world checks the advice in the refusal against rule 4.
+    assert!(world.act(Action::Start, 2));
+    world.settle();
+    assert!(world.machines[2].process.is_none() && world.data(2).is_some());
+}
+
 /// Takes one random step. Surveys and writes of single members come in any order.
 fn step(world: &mut World, dice: &mut ChaCha8Rng) -> String {
     let at = dice.random_range(world.all());
