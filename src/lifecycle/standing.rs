@@ -29,13 +29,13 @@ impl Lifecycle {
         if self.needs_force() {
             return;
         }
-        let is_forcing = self.marks.contains(&Mark::Forcing);
-        // An interrupted force may have applied a removal that no quorum has committed.
-        let has_applied_removal = replicated.members.removed_ids.contains(&id) && !is_forcing;
-        if self.marks.contains(&Mark::Removed) || has_applied_removal {
-            self.leave(effects);
-        } else if is_forcing {
+        // An interrupted force may have undone a removal, or applied one that no quorum has committed.
+        if self.marks.contains(&Mark::Forcing) {
             effects.push(Effect::Refuse(advice::force_interrupted()));
+        } else if self.marks.contains(&Mark::Removed)
+            || replicated.members.removed_ids.contains(&id)
+        {
+            self.leave(effects);
         } else if let Some(mark) = self.marks.last() {
             self.withdraw(advice::outranked(id, *mark), effects);
         }

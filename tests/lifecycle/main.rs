@@ -155,6 +155,22 @@ fn a_removal_before_the_first_start_advises_keeping_imported_data() {
     assert!(world.machines[2].process.is_none() && world.data(2).is_some());
 }
 
+#[test]
+fn an_interrupted_force_of_a_removed_member_does_not_end_it_for_good() {
+    let mut removed = grown(empty((3, 3, false)));
+    assert!(removed.act(Action::Remove, 2));
+    for steps in 0..4 {
+        let mut world = removed.clone();
+        world.machines[2].fuse = Some(steps);
+        assert!(world.act(Action::Force, 2));
+        world.machines[2].fuse = None;
+        // The world checks the start without the flag against rule 3.
+        assert!(world.act(Action::Start, 2));
+        world.act(Action::Force, 2);
+        assert!(world.serves(2), "after {steps} steps");
+    }
+}
+
 /// Takes one random step. Surveys and writes of single members come in any order.
 fn step(world: &mut World, dice: &mut ChaCha8Rng) -> String {
     let at = dice.random_range(world.all());
