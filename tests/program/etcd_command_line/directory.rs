@@ -251,12 +251,17 @@ async fn stored_directories_of_both_layouts_open_and_keep_their_markers() {
             fs::copy(markers.join(&name), root.join(data).join(&name)).expect("copy a marker");
         }
         let stored = names(&root.join(data));
-        site.ends(0, site.start(0, &[]), 0, "permanently removed").await;
+        site.refuses(0, &[], "was interrupted").await;
         assert_eq!(names(&root), ["member"]);
         let data = root.join("member/metastore");
         assert!(stored.iter().all(|name| data.join(name).exists()), "{:?}", names(&data));
 
-        names(markers).iter().for_each(|name| fs::remove_file(data.join(name)).expect("delete"));
+        // The interrupted force hides the removal, which it may have undone.
+        let delete = |marker: &str| fs::remove_file(data.join(marker)).expect("delete a marker");
+        delete("forcing");
+        site.ends(0, site.start(0, &[]), 0, "permanently removed").await;
+        delete("removed");
+        delete("founded-twice");
         let _member = site.serve(0, &[FORCE]).await;
         assert_eq!(site.endpoint(0).get("key").await.as_deref(), Some("value"), "{fixture}");
         assert_eq!(site.members(0).await[0]["ID"], 0xbdae_9bbc_11dd_390d_u64.to_string());
