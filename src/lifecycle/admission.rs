@@ -2,7 +2,9 @@
 //!
 //! An applicant gets the place of the member that is listed with its URL, or a new one. Each step is
 //! an ordinary command: the former member is removed, and a learner is added under a new id. The
-//! next step follows from the members alone, so any leader continues where another has stopped.
+//! next step follows from the members, so any leader continues where another has stopped. Only the
+//! limit on replacements and the role of a removed learner need [recent changes](Admissions), which a
+//! member forgets when it restarts.
 
 use std::{collections::BTreeSet, ops::Range, time::Duration};
 
@@ -22,9 +24,9 @@ pub const ASSIGNED_IDS: Range<u64> = 1 << 32..1 << 36;
 /// Maximum number of members up to which others may add themselves.
 const MAX_MEMBERS: usize = 9;
 
-/// Time for which an addition counts towards the limit on replacements, and for which the role of a
-/// removed learner passes to its successor.
-const LIMIT_WINDOW: Duration = Duration::from_secs(60 * 60);
+/// Time for which a change is recent. So long an addition counts towards the limit on replacements,
+/// and the role of a removed learner passes to its successor.
+const RECENT_TIME: Duration = Duration::from_secs(60 * 60);
 
 /// Time for which a learner counts as joining after its addition, although it has not connected.
 const ARRIVAL_TIME: Duration = Duration::from_secs(10);
@@ -69,13 +71,13 @@ struct Change {
 /// replacements and the role of a learner outlast a change of the leader.
 #[derive(Debug, Clone)]
 pub struct Admissions {
-    /// Maximum number of additions at one URL within [`LIMIT_WINDOW`].
+    /// Maximum number of additions at one URL within [`RECENT_TIME`].
     limit: usize,
     /// Members at the last call of `observe`.
     known: Vec<Member>,
-    /// Additions within [`LIMIT_WINDOW`].
+    /// Additions within [`RECENT_TIME`].
     additions: Vec<Change>,
-    /// Removals within [`LIMIT_WINDOW`] of learners that were to stay learners, and whose URLs no
+    /// Removals within [`RECENT_TIME`] of learners that were to stay learners, and whose URLs no
     /// member has had since.
     removed_learners: Vec<Change>,
 }
@@ -99,7 +101,7 @@ impl Admissions {
         let removed = former.iter().filter(|old| machine::member(members, old.id).is_none());
         self.removed_learners.extend(removed.filter(|old| old.stays_learner()).map(change));
 
-        let is_recent = |change: &Change| now.saturating_sub(change.at) < LIMIT_WINDOW;
+        let is_recent = |change: &Change| now.saturating_sub(change.at) < RECENT_TIME;
         let is_unused = |url: &str| present.iter().all(|member| member.peer_url != url);
         self.additions.retain(is_recent);
         self.removed_learners.retain(|removal| is_recent(removal) && is_unused(&removal.peer_url));

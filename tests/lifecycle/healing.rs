@@ -183,3 +183,12 @@ fn a_learner_stays_one_although_another_leader_has_removed_it() {
     assert!(world.is_whole());
     assert!(!admitted(&mut world, 2).stays_learner());
 }
+
+#[test]
+fn the_role_of_a_removed_learner_ends_after_an_hour() {
+    let mut world = grown(healing((3, 3, true)));
+    assert!(world.commit(0, |members| members.members[2].learner = true));
+    assert!(world.act(Action::Stop, 2) && world.act(Action::Remove, 2));
+    world.now += Duration::from_secs(60 * 60);
+    assert!(!admitted(&mut world, 2).stays_learner());
+}
