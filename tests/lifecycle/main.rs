@@ -9,6 +9,7 @@ mod admission;
 mod healing;
 mod raft;
 mod rules;
+mod walks;
 mod world;
 
 use std::{
@@ -17,8 +18,6 @@ use std::{
 };
 
 use metastore::proto::{Member, Members};
-use rand::{RngExt as _, SeedableRng as _};
-use rand_chacha::ChaCha8Rng;
 
 use actions::Action;
 use world::World;
@@ -28,9 +27,6 @@ type Shape = (usize, usize, bool);
 
 const SHAPES: [Shape; 6] =
     [(3, 3, false), (3, 1, false), (5, 3, false), (5, 5, false), (3, 3, true), (4, 2, true)];
-
-/// Number of steps in a random walk.
-const STEPS: usize = 60;
 
 fn setting(variable: &str, default: u64) -> u64 {
     std::env::var(variable).map_or(default, |text| text.parse().expect("a number"))
@@ -171,73 +167,30 @@ fn an_interrupted_force_of_a_removed_member_does_not_end_it_for_good() {
     }
 }
 
-/// Takes one random step. Surveys and writes of single members come in any order.
-fn step(world: &mut World, dice: &mut ChaCha8Rng) -> String {
-    let at = dice.random_range(world.all());
-    let name = match dice.random_range(0..20) {
-        0..5 => {
-            world.survey(at);
-            "Survey"
-        }
-        5..8 => {
-            world.write_through(at);
-            "Write"
-        }
-        8..10 => {
-            world.act(Action::Start, at);
-            "Start"
-        }
-        10 => {
-            world.copy_disk(at);
-            "Copy"
-        }
-        11 => {
-            world.machines[at].fuse = Some(dice.random_range(0..4));
-            "Fuse"
-        }
-        12 => {
-            world.settle();
-            "Settle"
-        }
-        _ => {
-            let actions = world.actions();
-            let action = actions[dice.random_range(0..actions.len())];
-            world.act(action, at);
-            return format!("{action:?} {at}");
-        }
-    };
-    format!("{name} {at}")
+#[test]
+fn a_late_founder_between_two_sides_follows_the_one_that_is_left() {
+    let mut world = empty((3, 3, false));
+    assert!(world.act(Action::Start, 0) && world.act(Action::Start, 1));
+    world.settle();
+    let written = world.data_mut(0).clone();
+    // The late founder opens no stream before the wiped one and the one with the writes meet.
+    assert!(world.act(Action::Stop, 0) && world.act(Action::Start, 2));
+    assert!(world.act(Action::Wipe, 1) && world.act(Action::Start, 0));
+    world.settle();
+    assert!(world.all().all(|at| !world.serves(at)));
+    assert!(world.lifecycle(0).doubt().is_some() && world.lifecycle(1).doubt().is_some());
+
+    assert!(world.act(Action::Stop, 1));
+    world.settle();
+    assert!(world.serves(2) && written.is_prefix_of(&world.data_mut(2).log));
 }
 
 #[test]
 fn the_rules_hold_on_random_walks() {
-    walk(&SHAPES, empty);
+    walks::walk_all(&SHAPES, empty);
 }
 
 #[test]
 fn with_healing_the_rules_hold_on_random_walks() {
-    walk(&healing::SHAPES, healing::healing);
-}
-
-/// Takes random walks from each beginning of each shape.
-fn walk(shapes: &[Shape], make: fn(Shape) -> World) {
-    let beginnings: Vec<World> = shapes.iter().flat_map(|shape| beginnings(make(*shape))).collect();
-    let walks = setting("LIFECYCLE_WALKS", 2_000);
-    let mut sound = 0;
-    for seed in 0..walks {
-        let mut dice = ChaCha8Rng::seed_from_u64(seed);
-        let mut world = beginnings[seed as usize % beginnings.len()].clone();
-        traced(|trace| {
-            trace.borrow_mut().push(format!("seed {seed}"));
-            for _ in 0..dice.random_range(1..=STEPS) {
-                let step = step(&mut world, &mut dice);
-                trace.borrow_mut().push(step);
-            }
-            world.machines.iter_mut().for_each(|machine| machine.fuse = None);
-            world.settle();
-            check(&world);
-        });
-        sound += u64::from(!world.is_lost);
-    }
-    assert!(sound > walks / 2, "the rules were checked on only {sound} of {walks} walks");
+    walks::walk_all(&healing::SHAPES, healing::healing);
 }

@@ -33,12 +33,17 @@ impl World {
             && [0, sender.identity.incarnation].contains(&bound);
         let known = receiver.peer_states.of(sender_id).copied();
         let lineage = self.lifecycle(from).lineage().clone();
+        let stored = self.machines[to].disk.stored.lineage.clone();
         let admitted = self.decide(to, |it, effects| it.admit(&lineage, is_member, effects));
-        if admitted != Some(true) || !is_member {
-            return false;
+        let is_open = admitted == Some(true) && is_member;
+        // A receiver that crashes right after storing the lineage cannot know that it read nothing.
+        if is_open || self.machines[to].disk.stored.lineage != stored {
+            for (id, incarnation) in &sender.met {
+                self.data_mut(to).met.entry(*id).or_insert(*incarnation);
+            }
         }
-        for (id, incarnation) in &sender.met {
-            self.data_mut(to).met.entry(*id).or_insert(*incarnation);
+        if !is_open {
+            return false;
         }
         let outdated = known.filter(|known| sender.durable_state().are_behind(known));
         if let Some(known) = outdated {
@@ -136,6 +141,7 @@ impl World {
                 self.data_mut(leader).peer_states.learn(id, &durable_state);
             }
             let members = self.data_mut(*at).members();
+            self.data_mut(*at).meet(&members);
             let now = self.now;
             self.process_mut(*at).admissions.observe(&members, now);
             self.process_mut(*at).has_leader = true;

@@ -87,7 +87,7 @@ impl World {
         let agrees = |(id, incarnation)| other.met.get(id).is_none_or(|it| it == incarnation);
         one.identity.cluster_id == other.identity.cluster_id
             && (one.is_prefix_of(&other.log) || other.is_prefix_of(&one.log))
-            && one.members().origin == other.members().origin
+            && one.origin() == other.origin()
             && one.met.iter().all(agrees)
     }
 
@@ -122,11 +122,13 @@ impl World {
         for at in self.all().filter(|at| self.has_quorum(*at, |it| self.is_entitled(it))) {
             let own = self.data(at).expect("a member");
             let in_reach = self.all().filter(|other| self.reaches(at, *other));
-            let is_rival = |other: usize| {
-                self.has_quorum(other, |_| true)
-                    && self.data(other).is_some_and(|data| !Self::are_allies(own, data))
-            };
-            let works = in_reach.clone().any(|other| is_rival(other) || self.serves(other));
+            let with_quorum = in_reach.clone().filter(|other| self.has_quorum(*other, |_| true));
+            let sides: Vec<&Data> = with_quorum.filter_map(|other| self.data(other)).collect();
+            // A founder that has met nobody yet is an ally of two rivals, and gives both a quorum.
+            let mut allies = sides.iter().filter(|side| Self::are_allies(own, side));
+            let has_rival =
+                allies.any(|ally| sides.iter().any(|side| !Self::are_allies(ally, side)));
+            let works = has_rival || in_reach.clone().any(|other| self.serves(other));
             assert!(works, "rule 2: {at} has the only quorum, and takes no write");
         }
     }

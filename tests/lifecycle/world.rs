@@ -38,8 +38,10 @@ pub struct Data {
     pub identity: Identity,
     pub log: Vec<Entry>,
     pub peer_states: PeerStates,
-    /// Incarnations that have exchanged messages with this member, directly or not.
+    /// Incarnations that this member has stored: from streams, directly or not, and from bindings.
     pub met: BTreeMap<u64, u64>,
+    /// Members of the cluster when this one joined it. They stand in while its log is empty.
+    pub joined: Arc<Members>,
     /// Members that this member's own force has removed.
     pub dismissed: Vec<Member>,
     /// Whether this is a copy that lacks entries which the member once had.
@@ -58,6 +60,7 @@ impl Data {
             log: Vec::from_iter(first),
             peer_states: PeerStates::default(),
             met: BTreeMap::from([(identity.member_id, identity.incarnation)]),
+            joined: Arc::default(),
             dismissed: Vec::new(),
             is_older_copy: false,
         }
@@ -65,6 +68,18 @@ impl Data {
 
     pub fn members(&self) -> Arc<Members> {
         self.log.last().map(|entry| Arc::clone(&entry.members)).unwrap_or_default()
+    }
+
+    /// Returns the origin of its cluster, which a joining member knows before it has a log.
+    pub fn origin(&self) -> &[u8] {
+        &self.log.last().map_or(&self.joined, |entry| &entry.members).origin
+    }
+
+    /// Adds the incarnations to which these members are bound.
+    pub fn meet(&mut self, members: &Members) {
+        for member in members.members.iter().filter(|member| member.incarnation != 0) {
+            self.met.entry(member.id).or_insert(member.incarnation);
+        }
     }
 
     pub fn alarms(&self) -> Arc<Alarms> {
@@ -365,7 +380,12 @@ impl World {
             }
             Effect::AskToBind(host, incarnation) => {
                 let answer = self.bind(machine_at(&host), self.machines[at].id(), incarnation);
+                let members = answer.members.clone();
                 self.deliver(at, Event::BindAnswered(host, Ok(answer)));
+                if let Some((data, members)) = self.machines[at].disk.data.as_mut().zip(members) {
+                    data.meet(&members);
+                    data.joined = Arc::new(members);
+                }
             }
             Effect::AskToDecline(record, founders) => {
                 let mut declined = BTreeSet::new();
