@@ -52,9 +52,10 @@ impl Lifecycle {
         self.mark(Mark::Forcing, effects);
         self.remember(former.into_iter(), effects);
         let forced = forced_members(own.members(), &identity, "", &forks);
-        effects.push(Effect::Force(identity, forks));
-        // With its former lineage, a damaged member would take the former members for its side.
+        // The lineage comes first. With its former one, a member whose forced data are damaged would
+        // take the former members for its side. Data that can be read correct the lineage's fork.
         self.store_lineage(&forced, effects);
+        effects.push(Effect::Force(identity, forks));
         // `Forcing` is the greatest mark, so it goes last.
         effects.extend(std::mem::take(&mut self.marks).into_iter().map(Effect::Unmark));
         self.run(effects);

@@ -192,3 +192,22 @@ fn the_role_of_a_removed_learner_ends_after_an_hour() {
     world.now += Duration::from_secs(60 * 60);
     assert!(!admitted(&mut world, 2).stays_learner());
 }
+
+#[test]
+fn damage_after_an_interrupted_force_gives_up_no_forced_data() {
+    let mut stopped = grown(healing((3, 3, true)));
+    stopped.all().for_each(|at| assert!(stopped.act(Action::Stop, at)));
+    let mut forced = 0;
+    for steps in 0..6 {
+        let mut world = stopped.clone();
+        world.machines[0].fuse = Some(steps);
+        assert!(world.act(Action::Force, 0));
+        world.machines[0].fuse = None;
+        let is_forced = world.data_mut(0).members().members.len() == 1;
+        assert!(world.act(Action::Damage, 0));
+        world.heal();
+        assert!(!is_forced || world.machines[0].disk.damaged.is_some(), "after {steps} steps");
+        forced += usize::from(is_forced);
+    }
+    assert!(forced > 0);
+}
