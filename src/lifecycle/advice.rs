@@ -267,8 +267,11 @@ pub(super) fn unfit_rival(peer: &Report) -> String {
     )
 }
 
+/// A survey skips the member's own URLs, so it also misses a leader that runs at one of them.
 pub(super) fn no_leader_to_ask() -> String {
-    "joining: waiting for a leader that supports --auto-replace".to_owned()
+    "joining: waiting for a leader that supports --auto-replace; if another process leads at this \
+     member's URL, stop this one"
+        .to_owned()
 }
 
 pub(super) fn not_admitted(why: &str) -> String {

@@ -135,14 +135,23 @@ async fn damaged_data_stay_in_place_until_a_quorum_runs_without_them() {
 
 #[tokio::test]
 async fn a_second_process_does_not_displace_a_running_member() {
-    let cluster = start(3, &[]).await;
+    // The twin of a leader gets another message than that of a follower, so the lead must stay put.
+    let mut cluster = Cluster::new(3);
+    (1..=3).for_each(|id| cluster.node_mut(id).set(HEAL.0, HEAL.1));
+    cluster.node_mut(1).set("--leader-priority", "2");
+    cluster.start_all().await;
     let dir = tempfile::tempdir().expect("a directory");
-    let mut twin = Node::new(3, dir.path());
     let urls: Vec<_> = (1..=3).map(|id| cluster.node(id).peer_url()).collect();
-    twin.set("--cluster", urls.join(","));
-    twin.set("--peer-host", format!("127.0.0.1:{}", twin.peer_port));
-    twin.set(HEAL.0, HEAL.1);
-    twin.spawn();
+    let spawn_twin = |id: u64| {
+        let mut twin = Node::new(id, dir.path());
+        twin.set("--cluster", urls.join(","));
+        twin.set("--peer-host", format!("127.0.0.1:{}", twin.peer_port));
+        twin.set(HEAL.0, HEAL.1);
+        twin.spawn();
+        twin
+    };
+    spawn_twin(1).wait_log("if another process leads at this member's URL").await;
+    let mut twin = spawn_twin(3);
     twin.wait_log("another member runs at").await;
 
     // The same id at a URL of its own is no new member either.
