@@ -124,7 +124,8 @@ impl World {
             let in_reach = self.all().filter(|other| self.reaches(at, *other));
             let with_quorum = in_reach.clone().filter(|other| self.has_quorum(*other, |_| true));
             let sides: Vec<&Data> = with_quorum.filter_map(|other| self.data(other)).collect();
-            // A founder that has met nobody yet is an ally of two rivals, and gives both a quorum.
+            // Rule 1 stops rivals, and with them a member that is an ally of both, such as a founder
+            // that has met nobody yet.
             let mut allies = sides.iter().filter(|side| Self::are_allies(own, side));
             let has_rival =
                 allies.any(|ally| sides.iter().any(|side| !Self::are_allies(ally, side)));

@@ -1,7 +1,10 @@
 //! Random walks, in which nothing settles between the steps. A walk that breaks a rule is reduced to
 //! the steps that matter.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::{
+    any::Any,
+    panic::{AssertUnwindSafe, catch_unwind},
+};
 
 use rand::{RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
@@ -65,8 +68,13 @@ fn take(beginning: &World, walk: &Walk) -> Result<World, String> {
         check(&world);
         world
     };
-    catch_unwind(AssertUnwindSafe(run))
-        .map_err(|panic| panic.downcast_ref::<String>().cloned().unwrap_or_default())
+    catch_unwind(AssertUnwindSafe(run)).map_err(|panic| message(&*panic).to_owned())
+}
+
+/// Returns the text of a panic, which is a `&str` unless it was formatted.
+fn message(panic: &(dyn Any + Send)) -> &str {
+    let formatted = panic.downcast_ref::<String>().map(String::as_str);
+    formatted.or(panic.downcast_ref::<&str>().copied()).unwrap_or_default()
 }
 
 /// Drops single steps for as long as the walk still ends in the same failure.
