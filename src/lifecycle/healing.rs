@@ -51,10 +51,9 @@ impl Lifecycle {
         survey: &'a Survey,
     ) -> Option<&'a Report> {
         let urls = self.own_urls();
-        let lists_this = |peer: &Report| {
-            let listed = machine::member(peer.members(), self.options.id);
-            listed.is_some_and(|listed| urls.contains(&listed.peer_url))
-        };
+        // Only the URL tells: an id that the cluster has assigned is lost with the data.
+        let lists_this =
+            |peer: &Report| peer.members().members.iter().any(|it| urls.contains(&it.peer_url));
         let mut others =
             survey.running(None).filter(|it| it.hello.cluster_id != own.hello.cluster_id);
         let former = others.find(|peer| lists_this(peer) && survey.has_quorum(peer, None));

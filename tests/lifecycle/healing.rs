@@ -152,13 +152,22 @@ fn a_member_that_is_removed_while_it_serves_stays_out_until_its_next_start() {
 
 #[test]
 fn a_lone_founder_that_was_wiped_stops_when_its_cluster_returns() {
-    let mut world = grown(healing((3, 1, true)));
-    world.all().for_each(|at| assert!(world.act(Action::Stop, at)));
-    world.act(Action::Wipe, 0);
-    (0..3).for_each(|_| world.survey(0));
-    assert!(world.serves(0), "it lists only itself, and nobody calls");
-    world.heal();
-    assert!(!world.serves(0) && world.process_mut(0).warning.contains("founded twice"));
+    let first = grown(healing((3, 1, true)));
+    // Its cluster then lists it under another id than that of its flags.
+    let mut healed = first.clone();
+    assert!(healed.act(Action::Damage, 0));
+    healed.heal();
+    assert!(healed.is_whole() && ids(&healed)[0] != ids(&first)[0]);
+
+    for mut world in [first, healed] {
+        world.all().for_each(|at| assert!(world.act(Action::Stop, at)));
+        world.act(Action::Wipe, 0);
+        (0..3).for_each(|_| world.survey(0));
+        assert!(world.serves(0), "it lists only itself, and nobody calls");
+        world.heal();
+        world.check();
+        assert!(!world.serves(0) && world.process_mut(0).warning.contains("founded twice"));
+    }
 }
 
 /// Returns the member that the cluster lists for a wiped machine, before it could be promoted.

@@ -73,7 +73,12 @@ impl World {
             let known = members.members.iter().chain(&written.dismissed);
             for second in known.map(|member| machine_at(&member.peer_url)) {
                 let is_rival = world.data(second).is_some_and(|data| {
-                    data.identity.cluster_id == written.identity.cluster_id
+                    // A healing member can found a cluster by accident, which has an id of its own.
+                    // Only a force is meant to serve beside a cluster that lists it.
+                    let is_accident = world.heals()
+                        && data.origin().is_empty()
+                        && members.members.iter().any(|it| machine_at(&it.peer_url) == second);
+                    (data.identity.cluster_id == written.identity.cluster_id || is_accident)
                         && !written.is_prefix_of(&data.log)
                 });
                 let both = is_rival && world.reaches(first, second) && world.serves(second);
