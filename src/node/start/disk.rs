@@ -64,7 +64,7 @@ impl Disk {
         let mut stored = Stored {
             agreement: self.read_agreement(&recovered)?,
             copies: replacement::copies(&self.dir),
-            lineage: Marker::LINEAGE.parse(&self.dir, Lineage::parse)?,
+            lineage: Marker::LINEAGE.parse(&self.dir, parse_lineage)?,
             contacts: Marker::CONTACTS.parse(&self.dir, parse_contacts)?,
             ..Stored::default()
         };
@@ -86,7 +86,7 @@ impl Disk {
         contacts.extend(reached.into_iter().map(|(id, url)| ClusterEntry { id, url }));
         Ok(Stored {
             agreement: self.read_agreement(recovered)?,
-            lineage: Marker::LINEAGE.parse(&self.dir, Lineage::parse).unwrap_or_default(),
+            lineage: Marker::LINEAGE.parse(&self.dir, parse_lineage).unwrap_or_default(),
             contacts,
             copies: replacement::copies(&self.dir),
             ..Stored::default()
@@ -107,7 +107,7 @@ impl Disk {
         match effect {
             Effect::StoreAgreement(agreement) => return agreement.store(&self.raft),
             Effect::StoreLineage(lineage) => {
-                return Marker::LINEAGE.write(&self.dir, &lineage.to_string());
+                return Marker::LINEAGE.write(&self.dir, &print_lineage(lineage));
             }
             Effect::StoreContacts(contacts) => {
                 let lines = contacts.iter().map(|it| format!("{:x}={}", it.id, it.url));
@@ -213,6 +213,19 @@ fn marker(mark: Mark) -> Marker {
     }
 }
 
+/// Prints a lineage twice, so that a changed digit shows as damage and not as another founding.
+/// Earlier versions would refuse a checksum, but read repeated pairs.
+fn print_lineage(lineage: &Lineage) -> String {
+    format!("{lineage}\n{lineage}")
+}
+
+/// Parses a lineage whose lines all agree. Earlier versions wrote only one.
+fn parse_lineage(text: &str) -> Option<Lineage> {
+    let whole = Lineage::parse(text)?;
+    let mut lines = text.lines().filter(|line| !line.trim().is_empty());
+    lines.all(|line| Lineage::parse(line).as_ref() == Some(&whole)).then_some(whole)
+}
+
 /// Parses lines of the form `id=URL`, with hexadecimal ids.
 fn parse_contacts(text: &str) -> Option<Vec<ClusterEntry>> {
     let contact = |line: &str| {
@@ -234,6 +247,21 @@ mod tests {
             failure_persistence: None,
             ..ProptestConfig::default()
         })]
+
+        #[test]
+        fn a_changed_digit_never_gives_another_lineage(
+            line in "[0-9a-f]{1,9}=[0-9a-f]{1,16}( [0-9a-f]{1,9}=[0-9a-f]{1,16}){0,4}",
+            place in any::<prop::sample::Index>(),
+            digit in "[0-9a-f]",
+        ) {
+            let lineage = Lineage::parse(&line).expect("pairs");
+            let mut text = print_lineage(&lineage);
+            prop_assert_eq!(parse_lineage(&line), Some(lineage.clone()));
+            prop_assert_eq!(parse_lineage(&text.replace('\n', "\r\n\r\n")), Some(lineage.clone()));
+            let at = place.index(text.len());
+            text.replace_range(at..=at, &digit);
+            prop_assert!(parse_lineage(&text).is_none_or(|read| read == lineage));
+        }
 
         #[test]
         fn contacts_are_read_whole_or_refused(

@@ -116,6 +116,14 @@ async fn damaged_markers_heal_and_the_files_of_others_stay() {
         cluster.node_mut(3).spawn();
         id = healed(&cluster, 3, id).await;
     }
+    // A changed digit of an incarnation leaves well-formed pairs.
+    cluster.node_mut(3).kill();
+    let mut lineage = fs::read(data.join("lineage")).expect("a lineage");
+    let digit = lineage.iter().position(|byte| *byte == b' ').expect("several pairs") - 1;
+    lineage[digit] = if lineage[digit] == b'1' { b'2' } else { b'1' };
+    fs::write(data.join("lineage"), lineage).expect("write");
+    cluster.node_mut(3).spawn();
+    healed(&cluster, 3, id).await;
     assert!(data.join("applying/notes.txt").exists());
 }
 
