@@ -20,7 +20,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{Limits, turn::give_turn_back};
-use crate::{error::Fatal, node::Handle};
+use crate::{error::Fatal, machine::MAX_RESPONSE_BYTES, node::Handle};
 
 /// Minimum number of concurrent range scans. Each keeps a thread busy, and running more scans than
 /// there are processors finishes none earlier and delays others. Each may build a response of the
@@ -65,6 +65,10 @@ const MIN_BUFFERED_BYTES: usize = 2 << 20;
 /// memory for small responses is bounded by the number of requests in flight.
 const SMALL_ANSWER_BYTES: usize = 64 << 10;
 
+/// Minimum memory for responses to writes that wait to be sent, in bytes. The state machine returns
+/// this much from one batch, however fast the clients read.
+const MIN_WAITING_BYTES: usize = 2 * MAX_RESPONSE_BYTES as usize;
+
 /// Limits on the reads of one client, over all protocols.
 #[derive(Debug)]
 pub(super) struct Reads {
@@ -75,6 +79,8 @@ pub(super) struct Reads {
     stream_reads: Arc<Semaphore>,
     /// Memory for large responses, in KiB.
     answers: Limit,
+    /// Memory for responses to writes while they wait for `answers`, in KiB.
+    waiting: Limit,
 }
 
 /// Limit of all clients, and one client's share of it.
@@ -107,6 +113,12 @@ impl Limit {
     fn try_acquire(&self, permits: u32) -> Option<Permits> {
         let take = |from: &Arc<Semaphore>| Arc::clone(from).try_acquire_many_owned(permits).ok();
         Some([take(&self.own)?, take(&self.all)?])
+    }
+
+    /// Returns the permits of a limit in KiB for `bytes` bytes. More than a client's share takes all
+    /// of that.
+    fn permits(&self, bytes: usize) -> u32 {
+        bytes.div_ceil(1 << 10).min(self.share) as u32
     }
 }
 
@@ -197,6 +209,7 @@ impl Reads {
     /// Returns new limits, with the share of a first client.
     pub(super) fn new(limits: &Limits) -> Self {
         let answers_kib = limits.answer_memory_bytes >> 10;
+        let waiting_kib = answers_kib.max(MIN_WAITING_BYTES >> 10);
         let affordable_scans = limits.answer_memory_bytes / 2 / MIN_BUFFERED_BYTES;
         let scans = max_scans().min(affordable_scans).max(MIN_SCANS);
         let affordable_disk_reads = limits.answer_memory_bytes / ANSWER_BYTES_PER_DISK_READ;
@@ -208,6 +221,7 @@ impl Reads {
             streams: Limit::new(limits.max_streams, limits.max_streams * 7 / 8),
             stream_reads: Arc::new(Semaphore::new(MAX_STREAM_READS)),
             answers: Limit::new(answers_kib, answers_kib / 8 * 7),
+            waiting: Limit::new(waiting_kib, waiting_kib / 8 * 7),
         }
     }
 
@@ -220,6 +234,7 @@ impl Reads {
             streams: self.streams.for_another_client(),
             stream_reads: Arc::clone(&self.stream_reads),
             answers: self.answers.for_another_client(),
+            waiting: self.waiting.for_another_client(),
         }
     }
 
@@ -255,7 +270,7 @@ impl Reads {
         if bytes <= SMALL_ANSWER_BYTES {
             return Ok(None);
         }
-        let memory = self.answers.try_acquire(self.permits(bytes));
+        let memory = self.answers.try_acquire(self.answers.permits(bytes));
         memory.map(|memory| Some(AnswerMemory(Arc::new(memory)))).ok_or(NoRoom)
     }
 
@@ -267,7 +282,7 @@ impl Reads {
         bytes: usize,
     ) -> Result<Option<AnswerMemory>, NoRoom> {
         let has_enough =
-            |taken: &AnswerMemory| self.permits(bytes) as usize <= taken.0[0].num_permits();
+            |taken: &AnswerMemory| self.answers.permits(bytes) as usize <= taken.0[0].num_permits();
         match taken.filter(has_enough) {
             Some(taken) if bytes > SMALL_ANSWER_BYTES => Ok(Some(taken)),
             _ => self.memory(bytes),
@@ -282,7 +297,7 @@ impl Reads {
             return memory;
         }
         give_turn_back();
-        AnswerMemory(Arc::new(self.answers.acquire(self.permits(bytes)).await))
+        AnswerMemory(Arc::new(self.answers.acquire(self.answers.permits(bytes)).await))
     }
 
     /// Returns where to read the newest value of a key. `stored_bytes` returns the size of the
@@ -308,15 +323,18 @@ impl Reads {
         Ok(ReadThread::Aside(Some(self.memory_later(bytes).await)))
     }
 
-    /// Reserves memory as [`Reads::memory`] does, but waits for it for at most `time_limit`.
+    /// Reserves memory as [`Reads::memory`] does, for the response to a write. That cannot be dropped
+    /// and read again, so it waits in memory: for at most `time_limit`, and only while the waiting
+    /// responses are within a limit of their own.
     pub(super) async fn memory_in_time(
         &self,
         bytes: usize,
         time_limit: Duration,
     ) -> Result<Option<AnswerMemory>, NoRoom> {
-        if bytes <= SMALL_ANSWER_BYTES {
-            return Ok(None);
+        if let Ok(memory) = self.memory(bytes) {
+            return Ok(memory);
         }
+        let _waiting = self.waiting.try_acquire(self.waiting.permits(bytes)).ok_or(NoRoom)?;
         timeout(time_limit, self.memory_later(bytes)).await.map(Some).map_err(|_| NoRoom)
     }
 
@@ -325,12 +343,6 @@ impl Reads {
     pub(super) fn max_buffered_bytes(&self) -> u64 {
         let for_each_scan = (self.answers.total << 10) / 2 / self.scans.total;
         for_each_scan.min(MAX_BUFFERED_BYTES) as u64
-    }
-
-    /// Returns the number of permits for a response of `bytes` bytes. A response larger than a
-    /// client's share takes all of that.
-    fn permits(&self, bytes: usize) -> u32 {
-        bytes.div_ceil(1 << 10).min(self.answers.share) as u32
     }
 }
 
@@ -452,6 +464,23 @@ mod tests {
         assert!(matches!(reads.memory(large), Ok(Some(_))));
         drop(later);
         assert!(matches!(reads.memory_in_time(large, soon).await, Ok(Some(_))));
+    }
+
+    #[tokio::test]
+    async fn responses_to_writes_wait_only_within_a_limit() {
+        let greedy = Reads::new(&Limits { answer_memory_bytes: 12 << 20, ..Limits::new(1) });
+        let modest = greedy.for_another_client();
+        let all = greedy.memory(12 << 20).expect("nothing is taken");
+        let write = || Box::pin(greedy.memory_in_time(8 << 20, Duration::MAX));
+        let mut waiting = Vec::from_iter((0..7).map(|_| write()));
+        for response in &mut waiting {
+            assert!(poll!(response).is_pending());
+        }
+        assert!(matches!(write().now_or_never(), Some(Err(NoRoom))));
+        assert!(modest.memory_in_time(8 << 20, Duration::MAX).now_or_never().is_none());
+        drop(all);
+        let _sent = waiting.remove(0).await.expect("there is room");
+        assert!(write().now_or_never().is_none(), "the first waits no longer");
     }
 
     #[tokio::test]

@@ -291,8 +291,8 @@ impl Etcd {
     }
 
     /// Returns the response to a write that has taken effect. Waits for memory, because an overload
-    /// error would claim that nothing was done. If this takes too long, returns a timeout error,
-    /// which leaves the outcome open.
+    /// error would claim that nothing was done. If it gets none, returns a timeout error, which
+    /// leaves the outcome open.
     async fn answer_to_write<T: Message + Unpin + 'static>(
         &self,
         answer: T,

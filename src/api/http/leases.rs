@@ -135,7 +135,7 @@ pub(super) async fn list(api: &Api, head: &Parts) -> Result<Response, Refusal> {
     options::none(head.uri.query())?;
     let view = api.handle.read().await?;
     let caller = api.requester.caller();
-    let read = move || {
+    let read = move |_| {
         let leases = view.leases()?;
         if view.auth().stamp() != 0 {
             for lease in &leases {
@@ -157,7 +157,7 @@ pub(super) async fn get(api: &Api, id: i64, head: &Parts) -> Result<Response, Re
     let time = known(id, api.handle.lease_time(id).await?)?;
     let view = api.handle.read().await?;
     let requester = api.requester.clone();
-    let read = move || {
+    let read = move |_| {
         let keys = view.lease_keys(id)?;
         if let Err(refused) = requester.may_see(view.auth(), &keys) {
             return Ok(Err(refused));

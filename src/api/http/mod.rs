@@ -42,7 +42,7 @@ use super::{
     reads::{AnswerMemory, NoRoom, ReadSlot, Reads, stop_node},
 };
 use crate::{
-    error::Fatal,
+    error::{Fatal, Rejected},
     machine::{Right, View},
     metrics::Metrics,
     net::body_guard::holding,
@@ -59,6 +59,9 @@ pub(super) use super::http::{
     refusal::Refusal,
     target::is_for_operators,
 };
+
+/// Maximum bytes of keys and values in the response to a read-only transaction.
+const MAX_READ_BYTES: usize = 64 << 20;
 
 /// API that acts for one user. Clones share their state.
 #[derive(Clone)]
@@ -219,19 +222,42 @@ impl Api {
     /// Runs a read as [`Api::read_aside`] does, and reserves memory for its response until that is
     /// sent. If there is too little memory, waits for it and reads again, so that no data is kept
     /// meanwhile.
+    ///
+    /// `read` takes the maximum bytes of its keys and values. It gets [`MAX_READ_BYTES`] only once
+    /// memory is reserved, because several reads build their responses at once.
     async fn read_and_keep(
         &self,
-        read: impl Fn() -> Result<Result<Response, Refused>, Fatal> + Clone + Send + 'static,
+        read: impl Fn(u64) -> Result<Result<Response, Refused>, Fatal> + Clone + Send + 'static,
     ) -> Result<Response, Refusal> {
         let mut memory = None;
         loop {
-            let answer = self.read_aside(read.clone()).await??;
-            let bytes = usize::try_from(answer.body().size_hint().lower()).unwrap_or(usize::MAX);
-            match self.reads().memory_after(memory.take(), bytes) {
-                Ok(memory) => return Ok(keeping(answer, memory)),
-                Err(NoRoom) => drop(answer),
-            }
-            memory = Some(self.reads().memory_later(bytes).await);
+            let max_bytes = match memory {
+                Some(_) => MAX_READ_BYTES as u64,
+                None => self.reads().max_buffered_bytes(),
+            };
+            let attempt = read.clone();
+            let needed_bytes = match self.read_aside(move || attempt(max_bytes)).await? {
+                Err(Refused::ResponseTooLarge) if memory.is_none() => MAX_READ_BYTES,
+                answer => {
+                    let answer = answer?;
+                    let bytes = body_bytes(&answer);
+                    match self.reads().memory_after(memory.take(), bytes) {
+                        Ok(memory) => return Ok(keeping(answer, memory)),
+                        Err(NoRoom) => bytes,
+                    }
+                }
+            };
+            memory = Some(self.reads().memory_later(needed_bytes).await);
+        }
+    }
+
+    /// Reserves memory for the response to a write until that is sent. Without memory it leaves the
+    /// outcome open, because an overload error would claim that nothing was done.
+    async fn keep_after_write(&self, answer: Response) -> Result<Response, Refusal> {
+        let time_limit = self.handle.request_timeout();
+        match self.reads().memory_in_time(body_bytes(&answer), time_limit).await {
+            Ok(memory) => Ok(keeping(answer, memory)),
+            Err(NoRoom) => Err(Rejected::Unknown("its answer found no memory".to_owned()).into()),
         }
     }
 
@@ -244,6 +270,11 @@ impl Api {
         stop_node(&self.handle, &self.logger, fatal);
         refusal
     }
+}
+
+/// Returns the size of a response that was built in memory.
+fn body_bytes(answer: &Response) -> usize {
+    usize::try_from(answer.body().size_hint().lower()).unwrap_or(usize::MAX)
 }
 
 /// Returns a response that holds its memory until it is sent.

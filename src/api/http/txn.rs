@@ -28,9 +28,6 @@ use crate::{
     },
 };
 
-/// Maximum size in bytes of the response to a read-only transaction.
-const MAX_RESPONSE_BYTES: u64 = 64 << 20;
-
 /// Parses and checks a transaction. `max_operations` limits the comparisons, and the operations in
 /// each branch.
 fn parse(body: &[u8], max_operations: usize) -> Result<TxnRequest, Refusal> {
@@ -76,16 +73,17 @@ pub(super) async fn answer(api: &Api, head: &Parts, body: Body) -> Result<Respon
     let request = parse(&body.bytes, api.max_txn_ops)?;
     let keys_only = [&request.success, &request.failure].map(|branch| keys_only(branch));
     if has_write(&request) {
-        return match api.submit(Op::Txn(request)).await?.result {
-            Some(Is::Txn(done)) => Ok(render(&done, &keys_only)),
-            other => Err(Refusal::unexpected(other)),
+        let answer = match api.submit(Op::Txn(request)).await?.result {
+            Some(Is::Txn(done)) => render(&done, &keys_only),
+            other => return Err(Refusal::unexpected(other)),
         };
+        return api.keep_after_write(answer).await;
     }
     let view = api.handle.read_keys().await?;
     let (reading, read_view) = (api.requester.may_read_txn(view.auth(), &request)?, view.clone());
     let request = Arc::new(request);
-    let read = move || {
-        let done = view.txn(&request, MAX_RESPONSE_BYTES)?;
+    let read = move |max_bytes| {
+        let done = view.txn(&request, max_bytes)?;
         Ok(done.map(|done| render(&done, &keys_only)))
     };
     let done = api.read_and_keep(read).await?;

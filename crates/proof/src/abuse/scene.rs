@@ -45,7 +45,7 @@ impl Size {
             ("gzip bombs refused", 8),
             ("bodies at the limit", 300),
             ("of these refused with 429", 1),
-            ("clients that never read", 7 * self.unread),
+            ("clients that never read", super::unread::WAY_COUNT * self.unread),
             ("connections dropped", self.drops),
             ("proposals in excess", self.proposals),
             ("acknowledged in excess checked", 100),

@@ -2,8 +2,12 @@
 
 use std::{sync::Arc, time::Duration};
 
-use metastore_proto::etcdserverpb::RangeRequest;
+use bytes::Bytes;
+use metastore_proto::etcdserverpb::{
+    PutRequest, RangeRequest, RequestOp, TxnRequest, request_op::Request,
+};
 use reqwest::Method;
+use serde_json::json;
 use tokio::{
     io::AsyncWriteExt,
     task::JoinSet,
@@ -18,6 +22,10 @@ use crate::{Result, report::During};
 
 /// Number of requests in a pipeline, or of streams on a connection.
 const AT_ONCE: usize = 100;
+
+/// Number of large values that a transaction over HTTP returns. The system's socket buffers take a
+/// few MiB off the member.
+const TXN_VALUES: usize = 8;
 
 /// Maximum time for sending the requests; some can never be sent completely.
 const SENDING: Duration = Duration::from_secs(3);
@@ -36,9 +44,16 @@ enum Way {
     Streams(u32),
     Range(u32),
     RangeStream,
+    /// Transactions over gRPC that write, and return a large value.
+    WritingTxn,
+    /// Transactions over HTTP that return large values, and write if this is `true`.
+    HttpTxn(bool),
 }
 
-const WAYS: [Way; 7] = [
+/// Number of kinds of requests.
+pub const WAY_COUNT: u64 = WAYS.len() as u64;
+
+const WAYS: [Way; 10] = [
     Way::List,
     Way::Watch,
     Way::Pipeline,
@@ -46,6 +61,9 @@ const WAYS: [Way; 7] = [
     Way::Streams(1),
     Way::Range(1),
     Way::RangeStream,
+    Way::WritingTxn,
+    Way::HttpTxn(false),
+    Way::HttpTxn(true),
 ];
 
 /// Open connections whose responses are not read.
@@ -54,7 +72,7 @@ enum Held {
     Streams(
         #[expect(dead_code, reason = "held for its drop")] Arc<Http2>,
         #[expect(dead_code, reason = "held for its drop")] Vec<h2::client::ResponseFuture>,
-        #[expect(dead_code, reason = "held for its drop")] Vec<h2::SendStream<bytes::Bytes>>,
+        #[expect(dead_code, reason = "held for its drop")] Vec<h2::SendStream<Bytes>>,
     ),
 }
 
@@ -91,8 +109,10 @@ async fn ask(way: Way, site: &Site) -> Result<Held> {
         Way::Watch => get("hot/?watch&prefix&revision=2"),
         Way::Pipeline => get(&format!("{BIG}0")).repeat(AT_ONCE),
         Way::Streams(window) => return streams(site, window).await,
-        Way::Range(window) => return ranges(site, "/etcdserverpb.KV/Range", window, 2).await,
-        Way::RangeStream => return ranges(site, "/etcdserverpb.KV/RangeStream", 0, 4).await,
+        Way::Range(window) => return calls(site, "Range", &whole_range(), window, 2).await,
+        Way::RangeStream => return calls(site, "RangeStream", &whole_range(), 0, 4).await,
+        Way::WritingTxn => return calls(site, "Txn", &writing_txn(), 0, 16).await,
+        Way::HttpTxn(writes) => http_txn(writes),
     };
     let mut socket = connect(site.client).await?;
     // The member stops reading before the end of a pipeline.
@@ -111,17 +131,43 @@ async fn streams(site: &Site, window: u32) -> Result<Held> {
     Ok(Held::Streams(http2, answers, Vec::new()))
 }
 
-/// Requests everything below [`BIG`], as one message or as a stream.
-async fn ranges(site: &Site, path: &str, window: u32, count: usize) -> Result<Held> {
-    let http2 = Arc::new(Http2::connect(site.client, window).await?);
+/// Returns a request for everything below [`BIG`].
+fn whole_range() -> Bytes {
     let end = BIG.replace('/', "0");
-    let request =
-        RangeRequest { key: BIG.into(), range_end: end.into(), ..RangeRequest::default() };
-    let (mut answers, mut requests) = (Vec::new(), Vec::new());
+    framed(&RangeRequest { key: BIG.into(), range_end: end.into(), ..RangeRequest::default() })
+}
+
+fn writing_txn() -> Bytes {
+    let put = PutRequest { key: "unread".into(), ..PutRequest::default() };
+    let get = RangeRequest { key: format!("{BIG}0").into(), ..RangeRequest::default() };
+    let success = [Request::RequestPut(put), Request::RequestRange(get)];
+    let success = success.map(|request| RequestOp { request: Some(request) }).into();
+    framed(&TxnRequest { success, ..TxnRequest::default() })
+}
+
+fn http_txn(writes: bool) -> String {
+    let mut then = vec![json!({ "get": { "key": BIG, "prefix": true, "limit": TXN_VALUES } })];
+    then.extend(writes.then(|| json!({ "put": { "key": "unread", "value": "" } })));
+    let body = json!({ "then": then }).to_string();
+    let length = body.len();
+    format!("POST /-/txn HTTP/1.1\r\nhost: localhost\r\ncontent-length: {length}\r\n\r\n{body}")
+}
+
+/// Calls a method of the KV service `count` times on one connection.
+async fn calls(
+    site: &Site,
+    method: &str,
+    request: &Bytes,
+    window: u32,
+    count: usize,
+) -> Result<Held> {
+    let http2 = Arc::new(Http2::connect(site.client, window).await?);
+    let mut answers = Vec::new();
+    let mut requests = Vec::new();
     for _ in 0..count {
-        let (answer, mut stream) = http2.call(path, false).await?;
+        let (answer, mut stream) = http2.call(&format!("/etcdserverpb.KV/{method}"), false).await?;
         // A member may reject the request at once.
-        let _ = send(&mut stream, framed(&request), true).await;
+        let _ = send(&mut stream, request.clone(), true).await;
         answers.push(answer);
         requests.push(stream);
     }
