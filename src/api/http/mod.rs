@@ -251,14 +251,32 @@ impl Api {
         }
     }
 
-    /// Reserves memory for the response to a write until that is sent. Without memory it leaves the
-    /// outcome open, because an overload error would claim that nothing was done.
-    async fn keep_after_write(&self, answer: Response) -> Result<Response, Refusal> {
-        let time_limit = self.handle.request_timeout();
-        match self.reads().memory_in_time(body_bytes(&answer), time_limit).await {
-            Ok(memory) => Ok(keeping(answer, memory)),
-            Err(NoRoom) => Err(Rejected::Unknown("its answer found no memory".to_owned()).into()),
-        }
+    /// Renders the response to a write whose result has `result_bytes` bytes, and reserves memory for
+    /// it until it is sent. A large one is rendered on a blocking thread, because the answering
+    /// thread could serve nobody else meanwhile.
+    async fn answer_to_write(
+        &self,
+        result_bytes: usize,
+        render: impl FnOnce() -> Response + Send + 'static,
+    ) -> Result<Response, Refusal> {
+        let answer = match self.memory_after_write(result_bytes).await? {
+            None => render(),
+            Some(memory) => {
+                let rendering = tokio::task::spawn_blocking(move || (render(), memory));
+                let stopped = |_| Rejected::Unknown("the node is stopping".to_owned());
+                rendering.await.map_err(stopped)?.0
+            }
+        };
+        // JSON takes up to six times the bytes of a value.
+        let memory = self.memory_after_write(body_bytes(&answer)).await?;
+        Ok(keeping(answer, memory))
+    }
+
+    /// Reserves memory for the response to a write. Without memory it leaves the outcome open,
+    /// because an overload error would claim that nothing was done.
+    async fn memory_after_write(&self, bytes: usize) -> Result<Option<AnswerMemory>, Rejected> {
+        let memory = self.reads().memory_in_time(bytes, self.handle.request_timeout()).await;
+        memory.map_err(|NoRoom| Rejected::Unknown("its answer found no memory".to_owned()))
     }
 
     /// Handles a failed local read: the node can no longer be trusted and stops.

@@ -7,6 +7,7 @@ use axum::{
     http::{HeaderValue, StatusCode, request::Parts},
     response::Response,
 };
+use prost::Message as _;
 use serde::Serialize;
 
 use super::{
@@ -73,11 +74,11 @@ pub(super) async fn answer(api: &Api, head: &Parts, body: Body) -> Result<Respon
     let request = parse(&body.bytes, api.max_txn_ops)?;
     let keys_only = [&request.success, &request.failure].map(|branch| keys_only(branch));
     if has_write(&request) {
-        let answer = match api.submit(Op::Txn(request)).await?.result {
-            Some(Is::Txn(done)) => render(&done, &keys_only),
+        let done = match api.submit(Op::Txn(request)).await?.result {
+            Some(Is::Txn(done)) => done,
             other => return Err(Refusal::unexpected(other)),
         };
-        return api.keep_after_write(answer).await;
+        return api.answer_to_write(done.encoded_len(), move || render(&done, &keys_only)).await;
     }
     let view = api.handle.read_keys().await?;
     let (reading, read_view) = (api.requester.may_read_txn(view.auth(), &request)?, view.clone());
