@@ -29,5 +29,5 @@ pub(super) fn serve(
             async move { (place, service.forward(from, request).await) }
         })
         .collect();
-    Body::from_stream(answers.ready_chunks(MAX_BATCH).map(encode_answers).map(Ok::<_, Infallible>))
+    Body::from_stream(encode_answers(answers).map(Ok::<_, Infallible>))
 }

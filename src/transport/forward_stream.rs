@@ -9,7 +9,7 @@
 //! send keep-alives, and give up on a connection that stays silent.
 
 use std::{
-    collections::HashMap, convert::Infallible, future::ready, io, pin::pin, sync::Arc,
+    collections::HashMap, convert::Infallible, future::ready, io, iter, pin::pin, sync::Arc,
     time::Duration,
 };
 
@@ -52,7 +52,7 @@ pub(super) const MAX_UNANSWERED: usize = 4_096;
 /// Size of such requests from which on no further one is sent.
 const MAX_UNANSWERED_BYTES: usize = 16 << 20;
 
-/// Size up to which requests are combined into one write, to save system calls.
+/// Size up to which requests, or answers, are combined into one write, to save system calls.
 const BATCH_BYTES: usize = 256 << 10;
 
 /// Maximum number of answers in one write.
@@ -319,8 +319,7 @@ pub(super) fn serve(
             async move { (place, service.forward(from, request).await) }
         })
         .buffer_unordered(MAX_UNANSWERED);
-    let pieces = answers.ready_chunks(BATCH_ANSWERS).map(encode_answers);
-    Body::from_stream(with_keep_alives(pieces, options.timing.election))
+    Body::from_stream(with_keep_alives(encode_answers(answers), options.timing.election))
 }
 
 /// Adds a keep-alive whenever `pieces` has nothing for half an election timeout.
@@ -334,8 +333,21 @@ fn with_keep_alives(
     })
 }
 
-/// Encodes responses, with the places of their requests, as frames.
-pub(super) fn encode_answers(answers: impl IntoIterator<Item = (u32, ForwardResponse)>) -> Bytes {
+/// Encodes responses, with the places of their requests, as frames. Each write is encoded only when
+/// the connection takes it, because this thread also sends the heartbeats.
+pub(super) fn encode_answers(
+    answers: impl Stream<Item = (u32, ForwardResponse)>,
+) -> impl Stream<Item = Bytes> {
+    answers.ready_chunks(BATCH_ANSWERS).flat_map(|ready| {
+        let mut ready = ready.into_iter();
+        stream::iter(iter::from_fn(move || encode_write(&mut ready)))
+    })
+}
+
+/// Encodes the next responses for one write. Returns `None` if there are no more.
+pub(super) fn encode_write(
+    answers: impl IntoIterator<Item = (u32, ForwardResponse)>,
+) -> Option<Bytes> {
     let mut frames = BytesMut::new();
     for (place, response) in answers {
         let mut answer = ForwardAnswer { place, response: Some(response) };
@@ -345,6 +357,9 @@ pub(super) fn encode_answers(answers: impl IntoIterator<Item = (u32, ForwardResp
             answer.response = Some(ForwardResponse { result });
         }
         frame::append(&answer, &mut frames);
+        if frames.len() >= BATCH_BYTES {
+            break;
+        }
     }
-    frames.freeze()
+    (!frames.is_empty()).then(|| frames.freeze())
 }

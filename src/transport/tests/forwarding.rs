@@ -4,7 +4,7 @@ use std::convert::Infallible;
 
 use axum::{Router, body::Body, routing::post};
 use bytes::Bytes;
-use futures_util::stream;
+use futures_util::{StreamExt as _, stream};
 use prost::Message as _;
 use tokio::task::JoinSet;
 
@@ -13,7 +13,7 @@ use crate::{
     proto::{Command, ForwardAnswer, ForwardBatch},
     transport::{
         ForwardError, batches,
-        forward_stream::{self, MAX_UNANSWERED, encode_answers},
+        forward_stream::{self, MAX_UNANSWERED, encode_answers, encode_write},
         forwarder::ForwardResult,
         frame::{FrameReader, MAX_FRAME_BYTES},
     },
@@ -67,7 +67,8 @@ impl Accepted {
     }
 
     pub fn answer(&self, place: u32, request: &ForwardRequest) {
-        self.answers.send(encode_answers([(place, echo(request))])).expect("an open stream");
+        let write = encode_write([(place, echo(request))]).expect("one answer");
+        self.answers.send(write).expect("an open stream");
     }
 }
 
@@ -150,9 +151,20 @@ async fn a_full_stream_takes_the_next_command_after_an_answer() {
 }
 
 #[tokio::test]
+async fn small_answers_share_a_write_and_large_ones_do_not() {
+    let sizes = [1, 1, 1 << 20, 1 << 20, 1];
+    let answers = (0..).zip(sizes).map(|(place, bytes)| {
+        let result = forward_response::Result::Unknown("x".repeat(bytes));
+        (place, ForwardResponse { result: Some(result) })
+    });
+    let writes = encode_answers(stream::iter(answers));
+    assert_eq!(writes.map(|write| write.len() >> 20).collect::<Vec<_>>().await, [1, 1, 0]);
+}
+
+#[tokio::test]
 async fn a_command_on_a_broken_stream_has_an_unknown_outcome_and_is_not_sent_again() {
     let mut leader = FakeLeader::start(10 * TIMEOUT);
-    let stray = encode_answers([(7, echo(&command(1)))]);
+    let stray = encode_write([(7, echo(&command(1)))]).expect("one answer");
     let cut_off = Bytes::from_static(&[0, 0, 0, 9, 1]);
     let invalid = Bytes::from_static(&[0, 0, 0, 1, 0xff]);
     for (number, last) in (1..).zip([Bytes::new(), stray, cut_off, invalid]) {
