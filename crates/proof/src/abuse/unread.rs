@@ -15,6 +15,7 @@ use tokio::{
 };
 
 use super::{
+    BIG_VALUE_BYTES,
     scene::{BIG, Ready, Scene, Site},
     wire::{Http2, connect, framed, send},
 };
@@ -23,9 +24,9 @@ use crate::{Result, report::During};
 /// Number of requests in a pipeline, or of streams on a connection.
 const AT_ONCE: usize = 100;
 
-/// Number of large values that a transaction over HTTP returns. The system's socket buffers take a
-/// few MiB off the member.
-const TXN_VALUES: usize = 8;
+/// Fraction of the large values that a transaction over HTTP returns. With the default data this is
+/// 8 MiB: more than the system's socket buffers take off the member.
+const TXN_FRACTION: u64 = 12;
 
 /// Maximum time for sending the requests; some can never be sent completely.
 const SENDING: Duration = Duration::from_secs(3);
@@ -78,11 +79,12 @@ enum Held {
 
 /// Sends requests of every kind, and keeps the connections open until the abuse ends.
 pub async fn run(scene: Scene, ready: Ready) -> Result<()> {
+    let txn_values = (scene.size.big_bytes / BIG_VALUE_BYTES as u64 / TXN_FRACTION).max(1);
     let mut asking = JoinSet::new();
     for number in 0..scene.size.unread {
         for way in WAYS {
             let site = scene.site(number).clone();
-            asking.spawn(async move { ask(way, &site).await });
+            asking.spawn(async move { ask(way, &site, txn_values).await });
         }
     }
     let mut held = Vec::new();
@@ -102,7 +104,7 @@ pub async fn run(scene: Scene, ready: Ready) -> Result<()> {
     Ok(())
 }
 
-async fn ask(way: Way, site: &Site) -> Result<Held> {
+async fn ask(way: Way, site: &Site, txn_values: u64) -> Result<Held> {
     let get = |path: &str| format!("GET /{path} HTTP/1.1\r\nhost: localhost\r\n\r\n");
     let text = match way {
         Way::List => get(&format!("{BIG}?list")),
@@ -111,8 +113,8 @@ async fn ask(way: Way, site: &Site) -> Result<Held> {
         Way::Streams(window) => return streams(site, window).await,
         Way::Range(window) => return calls(site, "Range", &whole_range(), window, 2).await,
         Way::RangeStream => return calls(site, "RangeStream", &whole_range(), 0, 4).await,
-        Way::WritingTxn => return calls(site, "Txn", &writing_txn(), 0, 16).await,
-        Way::HttpTxn(writes) => http_txn(writes),
+        Way::WritingTxn => return calls(site, "Txn", &writing_txn(), 0, 2 * txn_values).await,
+        Way::HttpTxn(writes) => http_txn(txn_values, writes),
     };
     let mut socket = connect(site.client).await?;
     // The member stops reading before the end of a pipeline.
@@ -145,8 +147,8 @@ fn writing_txn() -> Bytes {
     framed(&TxnRequest { success, ..TxnRequest::default() })
 }
 
-fn http_txn(writes: bool) -> String {
-    let mut then = vec![json!({ "get": { "key": BIG, "prefix": true, "limit": TXN_VALUES } })];
+fn http_txn(values: u64, writes: bool) -> String {
+    let mut then = vec![json!({ "get": { "key": BIG, "prefix": true, "limit": values } })];
     then.extend(writes.then(|| json!({ "put": { "key": "unread", "value": "" } })));
     let body = json!({ "then": then }).to_string();
     let length = body.len();
@@ -159,7 +161,7 @@ async fn calls(
     method: &str,
     request: &Bytes,
     window: u32,
-    count: usize,
+    count: u64,
 ) -> Result<Held> {
     let http2 = Arc::new(Http2::connect(site.client, window).await?);
     let mut answers = Vec::new();
