@@ -2,8 +2,8 @@
 //!
 //! None of them advises deleting data: only the operator knows whether another copy exists.
 
-use super::{Damage, Mark, Report};
-use crate::{error::Fatal, machine, raftlog::DurableState};
+use super::{Damage, Mark, Report, Survey};
+use crate::{error::Fatal, machine, proto::Member, raftlog::DurableState};
 
 /// Remedy for a member whose id the cluster knows with other data.
 const REPLACE: &str = "remove it from the cluster and add it again under a new id, then start it \
@@ -143,6 +143,15 @@ pub(super) fn rival_with_quorum(rival: &Report, is_forced: bool) -> String {
     )
 }
 
+pub(super) fn listed_elsewhere(peer: &Report) -> String {
+    format!(
+        "{} belongs to another cluster, which has a quorum and lists this member's URL; this member \
+         acknowledges nothing meanwhile; {KEEP}; if it has left that cluster on purpose, remove its \
+         URL there",
+        place(peer)
+    )
+}
+
 pub(super) fn harmless_rival(rival: &Report, is_forced: bool) -> String {
     format!(
         "{}; keep the data of both, and stop the side that is wrong",
@@ -223,14 +232,25 @@ pub(super) fn older_copy_and_applying(older_copy: &Fatal) -> String {
     )
 }
 
-pub(super) fn no_quorum_to_join(witness: &Report, damage: Option<&Damage>) -> String {
+/// Names the silent members, because the cluster may work, and only be out of this member's reach.
+pub(super) fn no_quorum_to_join(
+    witness: &Report,
+    survey: &Survey,
+    damage: Option<&Damage>,
+) -> String {
+    let silence = |member: &Member| {
+        let failure = survey.answer(&member.peer_url)?.err()?;
+        Some(format!("; no answer from {} ({})", member.peer_url, failure.why))
+    };
+    let silent: String = witness.members().members.iter().filter_map(silence).collect();
     let what = damage.map_or("this member has no data".to_owned(), |damage| {
         format!("{} (its next start tries the data again)", damage.what)
     });
     format!(
-        "{what}; it joins once a quorum runs, but the cluster of {} has none; start its other \
-         members; if their data are lost too, recover from the member with the newest data \
-         ({RECOVER}); to found an empty cluster instead, stop all members, and start them without data",
+        "{what}; it joins once a quorum runs, but reaches none in the cluster of {}{silent}; check \
+         the network, and start the other members; if their data are lost too, recover from the member \
+         with the newest data ({RECOVER}); to found an empty cluster instead, stop all members, and \
+         start them without data",
         place(witness)
     )
 }
@@ -269,7 +289,7 @@ pub(super) fn unfit_rival(peer: &Report) -> String {
 
 /// A survey skips the member's own URLs, so it also misses a leader that runs at one of them.
 pub(super) fn no_leader_to_ask() -> String {
-    "joining: waiting for a leader that supports --auto-replace; if another process leads at this \
+    "joining: waiting to reach a leader that supports --auto-replace; if another process leads at this \
      member's URL, stop this one"
         .to_owned()
 }

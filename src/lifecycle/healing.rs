@@ -7,7 +7,7 @@
 use super::{Effect, Lifecycle, Lineage, Plan, Replicated, Report, Survey, advice, entries};
 use crate::{
     machine,
-    proto::{Admission, Application, Member},
+    proto::{Admission, Application, FoundingRecord, Member},
     raftlog::FOUNDING_POSITION,
 };
 
@@ -42,22 +42,36 @@ impl Lifecycle {
         self.options.applicant.is_some()
     }
 
-    /// Returns a member of a working cluster with another id that lists this member. This member has
-    /// then lost its data, and has founded a cluster while it could not reach that one. A force is
-    /// meant to serve beside its former cluster, and gives its own an origin.
+    /// Returns a member of a working cluster with another id that lists one of `urls`. Only URLs tell,
+    /// because an id that the cluster has assigned is lost with the data. A force is meant to serve
+    /// beside its former cluster, and gives its own an origin.
     pub(super) fn former_cluster<'a>(
         &self,
+        urls: &[String],
         own: &Report,
         survey: &'a Survey,
     ) -> Option<&'a Report> {
-        let urls = self.own_urls();
-        // Only the URL tells: an id that the cluster has assigned is lost with the data.
-        let lists_this =
+        let lists_one =
             |peer: &Report| peer.members().members.iter().any(|it| urls.contains(&it.peer_url));
         let mut others =
             survey.running(None).filter(|it| it.hello.cluster_id != own.hello.cluster_id);
-        let former = others.find(|peer| lists_this(peer) && survey.has_quorum(peer, None));
+        let former = others.find(|peer| lists_one(peer) && survey.has_quorum(peer, None));
         former.filter(|_| self.heals() && own.members().origin.is_empty())
+    }
+
+    /// Returns whether a founder of this member's cluster has a former one. It has then lost its data,
+    /// and has founded this cluster while it could not reach that one.
+    pub(super) fn is_founded_by_accident(&self, own: &Report, survey: &Survey) -> bool {
+        let has_founded = |agreed: &Option<FoundingRecord>| {
+            agreed.as_ref().map(machine::cluster_id) == Some(own.hello.cluster_id)
+        };
+        let peers = survey.side_of(own).filter(|peer| has_founded(&peer.hello.prepared));
+        let founders = peers.filter_map(|it| machine::member(it.members(), it.hello.member_id));
+        let mut urls: Vec<_> = founders.flat_map(Member::peer_urls).collect();
+        if has_founded(&self.bootstrap.agreement().prepared) {
+            urls.extend(self.own_urls());
+        }
+        self.former_cluster(&urls, own, survey).is_some()
     }
 
     /// Returns whether this member heals itself, and has no data that it can open.
@@ -89,7 +103,7 @@ impl Lifecycle {
         // Its witness may be down at the next survey, but the cluster is known to exist.
         self.options.plan = Plan::Join;
         if !has_quorum {
-            effects.push(Effect::Warn(advice::no_quorum_to_join(witness, self.damage())));
+            effects.push(Effect::Warn(advice::no_quorum_to_join(witness, survey, self.damage())));
         } else if let Some(rival) = witnesses.iter().find(|peer| !peer.is_on_side_of(witness)) {
             effects.push(Effect::Warn(advice::two_clusters(witness, rival)));
         } else {

@@ -77,7 +77,10 @@ impl Lifecycle {
         }
         let working =
             peers.filter(|peer| !peer.is_on_side_of(&own) && survey.has_quorum(peer, None));
-        if let Some(mark) = working.filter_map(|rival| outranking(rival, &own)).max() {
+        let accident = self.is_founded_by_accident(&own, survey).then_some(Mark::FoundedTwice);
+        if let Some(mark) =
+            working.filter_map(|rival| outranking(rival, &own)).chain(accident).max()
+        {
             self.mark(mark, effects);
             self.withdraw(advice::outranked(self.options.id, mark), effects);
         }
@@ -129,7 +132,8 @@ impl Lifecycle {
         self.set_contacts(unlisted.cloned().collect(), effects);
     }
 
-    /// Doubts while a rival has a quorum, unless this side outranks it.
+    /// Doubts while a rival has a quorum, unless this side outranks it. Also doubts while another
+    /// working cluster lists this member, because its clients would read the wrong data here.
     fn review_rivals(&mut self, own: &Report, survey: &Survey, effects: &mut Vec<Effect>) {
         let mut rivals = survey.running(self.cluster_id()).filter(|peer| !peer.is_on_side_of(own));
         let has_quorum = survey.has_quorum(own, Some(own)) || mutant!(ServeBesideRival);
@@ -138,12 +142,15 @@ impl Lifecycle {
                 && !(has_quorum && (outranking(own, rival).is_some() || mutant!(ServeBesideRival)))
         });
         let is_forced = |rival: &Report| rival.lineage.shares_founding(&own.lineage);
-        if let Some(rival) = threat.or_else(|| self.former_cluster(own, survey)) {
+        if let Some(rival) = threat.or_else(|| self.former_cluster(&self.own_urls(), own, survey)) {
             // The next start must find the rival before it serves.
             let listed = self.listed_urls();
             let unlisted = entries(&rival.members().members).filter(|it| !listed.contains(&it.url));
             self.remember(unlisted, effects);
-            let why = advice::rival_with_quorum(rival, is_forced(rival));
+            let why = match threat {
+                Some(_) => advice::rival_with_quorum(rival, is_forced(rival)),
+                None => advice::listed_elsewhere(rival),
+            };
             effects.push(Effect::Warn(why.clone()));
             self.rivalry = Some(Rivalry { why, calm_surveys: 0 });
         } else if let Some(rivalry) = &mut self.rivalry {

@@ -167,7 +167,33 @@ fn a_lone_founder_that_was_wiped_stops_when_its_cluster_returns() {
         world.heal();
         world.check();
         assert!(!world.serves(0) && world.process_mut(0).warning.contains("founded twice"));
+
+        assert!(world.act(Action::Stop, 2));
+        (0..5).for_each(|_| world.survey(0));
+        assert!(!world.serves(0), "it serves while its cluster lacks a quorum");
+        assert!(world.act(Action::Stop, 0) && world.act(Action::Start, 0));
+        assert!(!world.serves(0), "it serves after a restart");
+
+        assert!(world.act(Action::Start, 2) && world.act(Action::Wipe, 0));
+        world.heal();
+        assert!(world.is_whole());
     }
+}
+
+#[test]
+fn members_that_have_joined_a_wiped_founder_stop_with_it() {
+    let mut world = grown(healing((5, 1, true)));
+    assert!(world.act(Action::Remove, 3) && world.act(Action::Remove, 4));
+    world.settle();
+    world.machines.iter_mut().for_each(|machine| machine.process = None);
+    for at in [0, 3, 4] {
+        assert!(world.act(Action::Wipe, at));
+        world.settle();
+    }
+    assert!([0, 3, 4].iter().all(|at| world.serves(*at)), "nobody else runs");
+    world.heal();
+    world.check();
+    assert_eq!(Vec::from_iter(world.all().filter(|at| world.serves(*at))), [1, 2]);
 }
 
 /// Returns the member that the cluster lists for a wiped machine, before it could be promoted.
