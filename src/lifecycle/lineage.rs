@@ -139,10 +139,11 @@ impl Lineage {
     }
 
     /// Returns whether the log of this lineage surely continues that of an earlier one. Lineages of
-    /// unrelated clusters may fit too, but have no incarnation in common.
+    /// unrelated clusters may fit too, but have no incarnation in common. A file that was cut short
+    /// lacks the fork, which is its last entry.
     pub(super) fn continues(&self, earlier: &Self) -> bool {
         let is_shared = |key: &u64| ![ORIGIN, FORK].contains(key) && self.0.contains_key(key);
-        self.fits(earlier) && earlier.0.keys().any(is_shared)
+        self.fits(earlier) && earlier.0.contains_key(&FORK) && earlier.0.keys().any(is_shared)
     }
 
     /// Returns whether the two have the same origin.
@@ -174,6 +175,15 @@ mod tests {
     use proptest::{collection::btree_map, prelude::*, test_runner::RngSeed};
 
     use super::*;
+
+    #[test]
+    fn no_cluster_continues_a_lineage_that_was_cut_short() {
+        let whole = Lineage(BTreeMap::from([(1, 0xa), (2, 0xb), (FORK, 0xcd)]));
+        let text = whole.to_string();
+        assert!(whole.continues(&whole));
+        let cut = (0..text.len()).filter_map(|end| Lineage::parse(&text[..end]));
+        assert_eq!(cut.filter(|cut| whole.continues(cut)).count(), 0);
+    }
 
     proptest! {
         #![proptest_config(ProptestConfig {
