@@ -64,7 +64,9 @@ impl AdmissionDesk {
         let admissions =
             self.admissions.as_ref().ok_or("the leader runs without --auto-replace")?;
         if self.needs_certificate && !has_certificate {
-            return Err("the leader admits only members with a peer certificate".to_owned());
+            let why = "the leader admits only members with a peer certificate, which they can show \
+                       only if its peer URL is an https one";
+            return Err(why.to_owned());
         }
         let peer_urls = member_urls(&application.peer_urls)?;
         let application = Application { peer_urls, ..application };

@@ -435,10 +435,10 @@ fn storage_budget(config: &Config) -> Budget {
 }
 
 fn check_identity(config: &Config, recovered: &Recovered) -> Result<(), Fatal> {
+    // An older copy, written over a member that has healed since, has the id of the flags.
+    let was_own = |id| lifecycle::ASSIGNED_IDS.contains(id) || config.directory_id == Some(*id);
     match &recovered.identity {
-        Some(Identity { member_id: id, .. })
-            if *id != config.id && lifecycle::ASSIGNED_IDS.contains(id) =>
-        {
+        Some(Identity { member_id: id, .. }) if *id != config.id && was_own(id) => {
             let file = Marker::ASSIGNED_ID.path(&config.node_dir());
             Err(Fatal::corrupt(format!("{} does not hold this member's id {id:x}", file.display())))
         }

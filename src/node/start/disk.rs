@@ -64,7 +64,7 @@ impl Disk {
         let mut stored = Stored {
             agreement: self.read_agreement(&recovered)?,
             copies: replacement::copies(&self.dir),
-            lineage: Marker::LINEAGE.parse(&self.dir, parse_lineage)?,
+            lineage: self.read_lineage()?,
             contacts: Marker::CONTACTS.parse(&self.dir, parse_contacts)?,
             ..Stored::default()
         };
@@ -86,10 +86,21 @@ impl Disk {
         contacts.extend(reached.into_iter().map(|(id, url)| ClusterEntry { id, url }));
         Ok(Stored {
             agreement: self.read_agreement(recovered)?,
-            lineage: Marker::LINEAGE.parse(&self.dir, parse_lineage).unwrap_or_default(),
+            lineage: self.read_lineage().unwrap_or_default(),
             contacts,
             copies: replacement::copies(&self.dir),
             ..Stored::default()
+        })
+    }
+
+    /// Reads the lineage. It matters only towards other members, so the last copy can do without it.
+    fn read_lineage(&self) -> Result<Lineage, Fatal> {
+        Marker::LINEAGE.parse(&self.dir, parse_lineage).map_err(|mut fatal| {
+            if fatal.is_damage() {
+                fatal.what +=
+                    " (if no other member has the data, move this file away and start again)";
+            }
+            fatal
         })
     }
 

@@ -128,6 +128,40 @@ async fn damaged_markers_heal_and_the_files_of_others_stay() {
 }
 
 #[tokio::test]
+async fn an_older_copy_beside_a_newer_assigned_id_heals() {
+    let mut cluster = start(3, &[]).await;
+    let data = cluster.node(3).data();
+    let backup = cluster.dir().join("backup");
+    cluster.node_mut(3).stop().await;
+    copy_dir(&data, &backup);
+    cluster.node_mut(3).wipe();
+    cluster.node_mut(3).spawn();
+    let id = healed(&cluster, 3, 3).await;
+
+    cluster.node_mut(3).stop().await;
+    fs::copy(data.join("assigned-id"), backup.join("assigned-id")).expect("an assigned id");
+    cluster.node_mut(3).wipe();
+    copy_dir(&backup, &data);
+    cluster.node_mut(3).spawn();
+    healed(&cluster, 3, id).await;
+    assert_eq!(copies(cluster.node(3)).len(), 1);
+}
+
+#[tokio::test]
+async fn the_last_copy_outlives_a_damaged_lineage() {
+    let mut cluster = start(1, &[]).await;
+    let lineage = cluster.node(1).data().join("lineage");
+    cluster.node_mut(1).kill();
+    fs::write(&lineage, "damaged").expect("write");
+    cluster.node_mut(1).spawn();
+    cluster.node(1).wait_log("move this file away").await;
+    cluster.node_mut(1).kill();
+    fs::remove_file(&lineage).expect("a file");
+    cluster.node_mut(1).start().await;
+    assert_eq!(cluster.http(1).get("key").await.as_deref(), Some("value"));
+}
+
+#[tokio::test]
 async fn damaged_data_stay_in_place_until_a_quorum_runs_without_them() {
     let mut cluster = start(3, &[]).await;
     cluster.node_mut(2).kill();
