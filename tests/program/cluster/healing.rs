@@ -154,7 +154,8 @@ async fn the_last_copy_outlives_a_damaged_lineage() {
     cluster.node_mut(1).kill();
     fs::write(&lineage, "damaged").expect("write");
     cluster.node_mut(1).spawn();
-    cluster.node(1).wait_log("move this file away").await;
+    // The start that finds the damage names it too, but leaves a marker for the next one.
+    cluster.node(1).wait_log("move this file away and start again); this member replaces").await;
     cluster.node_mut(1).kill();
     fs::remove_file(&lineage).expect("a file");
     cluster.node_mut(1).start().await;
