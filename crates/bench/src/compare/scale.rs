@@ -6,7 +6,10 @@
 use std::{
     fs,
     path::PathBuf,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     thread,
     time::{Duration, Instant},
 };
@@ -69,7 +72,8 @@ pub struct ScaleOptions {
     #[arg(long = "minutes", value_name = "N", default_value = "30", value_parser = parse_minutes)]
     duration: Duration,
 
-    /// Writes per second [default: as many as the members and the watches take].
+    /// Writes per second [default: as many as the members and the watches take]. A further sixth
+    /// of the run without this limit then shows how close it is to the highest rate.
     #[arg(long, value_name = "N", value_parser = parse_count::<u64>)]
     rate: Option<u64>,
 
@@ -260,22 +264,40 @@ impl Proof<'_> {
     fn run(&mut self, load: &Arc<Load>) -> Result<()> {
         let name = self.store.name();
         let mut periods = Vec::new();
+        let mut unpaced_periods: Option<Vec<Activity>> = None;
+        let lifts_rate = AtomicBool::new(false);
         self.begun = Instant::now();
         self.samples.clear();
         let (supervised, loaded) = thread::scope(|scope| {
             let running = scope.spawn(|| {
                 load.run(|period| {
                     eprintln!("{name}: {}", period.summary());
-                    periods.push(period.clone());
+                    let current = unpaced_periods.as_mut().unwrap_or(&mut periods);
+                    current.push(period.clone());
+                    // The rate changes between two periods, so that none of them mixes both.
+                    match &unpaced_periods {
+                        None if lifts_rate.load(Ordering::Relaxed) => {
+                            load.lift_rate();
+                            unpaced_periods = Some(Vec::new());
+                        }
+                        Some(unpaced) if unpaced.len() == PERIODS_AT_EACH_END => load.finish(),
+                        _ => {}
+                    }
                 })
             });
-            let supervised = self.supervise(load, &|| running.is_finished());
+            let is_paced = self.scale.rate.is_some();
+            let end =
+                || if is_paced { lifts_rate.store(true, Ordering::Relaxed) } else { load.finish() };
+            let supervised = self.supervise(&end, &|| running.is_finished());
             load.stop();
             (supervised, running.join())
         });
         let elections = self.term - self.first_term;
         self.record("whole run", "elections", elections as f64);
         self.record_periods(&periods);
+        if let Some(unpaced) = unpaced_periods.filter(|unpaced| !unpaced.is_empty()) {
+            self.record_end("afterwards, without --rate", &unpaced);
+        }
         self.record_size("end of the run");
         // A wrong answer ends the load, and the supervision then only knows that it has ended.
         loaded.map_err(|_| Stop::Failed("the load panicked".into()))??;
@@ -287,9 +309,9 @@ impl Proof<'_> {
         Ok(())
     }
 
-    /// Restarts a follower after a third of the time, replaces the other after half of it, and ends
-    /// the load.
-    fn supervise(&mut self, load: &Load, has_ended: &dyn Fn() -> bool) -> Result<()> {
+    /// Restarts a follower after a third of the time, replaces the other after half of it, and calls
+    /// `end` when the time is over.
+    fn supervise(&mut self, end: &dyn Fn(), has_ended: &dyn Fn() -> bool) -> Result<()> {
         let duration = self.scale.duration;
         let restarted = self.cluster.after(self.leader);
         let replaced = self.cluster.after(restarted);
@@ -309,7 +331,7 @@ impl Proof<'_> {
         // The last minutes are compared with the first, so they must not include the catch-up.
         let last_minutes = duration / PERIODS * PERIODS_AT_EACH_END as u32;
         self.wait_until(duration.max(self.begun.elapsed() + last_minutes), has_ended)?;
-        load.finish();
+        end();
         while !has_ended() {
             self.pause()?;
         }

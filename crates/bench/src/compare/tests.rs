@@ -42,6 +42,7 @@ fn scale_loses_no_watch_while_members_are_restarted_and_replaced() {
     assert!(output.contains("| compaction of the fill | s until the members"), "{output}");
     assert!(value(&output, "whole run | watch events verified") > 0.0, "{output}");
     assert!(value(&output, "new member | s until it serves and votes") > 0.0, "{output}");
+    assert!(output.contains("| afterwards, without --rate | writes a second"), "{output}");
 }
 
 #[test]

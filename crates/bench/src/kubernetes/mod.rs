@@ -131,6 +131,8 @@ pub struct Load {
     revisions: Vec<AtomicU64>,
     /// Number of pods to create. After the fill, the number that exist; at least one.
     pod_limit: AtomicU64,
+    /// Whether writers ignore the rate of the options.
+    is_unpaced: AtomicBool,
     /// Whether writers take no more turns.
     is_finishing: AtomicBool,
     /// Whether all tasks end at once.
@@ -141,6 +143,8 @@ pub struct Load {
 #[derive(Debug)]
 struct Run {
     pace: Pace,
+    /// The same schedule without a rate.
+    unpaced: Pace,
     /// Revision after which the watches begin.
     start_revision: u64,
     /// Ledger of each kind.
@@ -172,6 +176,7 @@ impl Load {
             members: Members::new(plan.members()),
             revisions: (0..shape.nodes + shape.pods).map(|_| AtomicU64::new(0)).collect(),
             pod_limit: AtomicU64::new(shape.pods),
+            is_unpaced: AtomicBool::new(false),
             is_finishing: AtomicBool::new(false),
             is_stopped: watch::Sender::new(false),
             plan,
@@ -246,6 +251,11 @@ impl Load {
         end_period(&mut total);
         ended?;
         stalled.map_or(Ok(total), Err)
+    }
+
+    /// Lets the writers go as fast as the cluster does for the rest of the run.
+    pub fn lift_rate(&self) {
+        self.is_unpaced.store(true, Ordering::Relaxed);
     }
 
     /// Ends the writes early. The run still waits for their events.
@@ -348,6 +358,7 @@ impl Run {
         let ledger = |kind| Mutex::new(Ledger::new(start_revision, load.watches(kind)));
         Self {
             pace: Pace::start(load.plan.length, load.plan.options.rate),
+            unpaced: Pace::start(load.plan.length, None),
             start_revision,
             ledgers: Kind::ALL.map(ledger),
             writes: Mutex::default(),
@@ -364,6 +375,11 @@ impl Run {
 
     fn activity(&self) -> MutexGuard<'_, Activity> {
         self.activity.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the schedule from which writers take their turns now.
+    fn schedule(&self, load: &Load) -> &Pace {
+        if load.is_unpaced.load(Ordering::Relaxed) { &self.unpaced } else { &self.pace }
     }
 
     /// Returns whether writers still take turns.

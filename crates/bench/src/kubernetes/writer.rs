@@ -93,7 +93,7 @@ impl Writer {
     pub async fn run(mut self, run: Arc<Run>) -> Result<(), Failure> {
         // At a fixed rate, a slow cluster would otherwise get all overdue turns after the end.
         while run.is_writing(&self.load)
-            && let Some(turn) = run.pace.turn().await
+            && let Some(turn) = run.schedule(&self.load).turn().await
         {
             let kind = Kind::drawn(self.random.random_range(0..100), self.load.shape());
             while run.ledger(kind).lag() > MAX_LAG {
