@@ -267,9 +267,9 @@ impl ApplyThread {
         for entry in &mut batch.entries {
             let index = entry.position.index;
             for (id, outcome) in &mut entry.outcomes {
-                self.waiters.complete_with(id, || {
-                    Answer::Outcome(Outcome { index, ..std::mem::take(outcome) })
-                });
+                // Also one that nobody waits for, so that the raft task's inbox holds no values.
+                let outcome = Outcome { index, ..std::mem::take(outcome) };
+                self.waiters.complete(id, Answer::Outcome(outcome));
             }
         }
     }

@@ -18,7 +18,7 @@ use crate::{
         Command, ForwardRequest, ForwardResponse, RequestId, forward_request, forward_response,
     },
     replica::{Answer, Event, Role},
-    transport::{Directory, ForwardError, Forwarder},
+    transport::{Directory, ForwardError, Forwarder, OUTCOME_TOO_LARGE},
 };
 
 /// Pause before the next attempt of a request that found no leader or could not reach it. A change
@@ -223,7 +223,13 @@ impl Handle {
                 // unknown: the former leader may still find the request, and be elected again.
                 let _unknown_anyway = Box::pin(self.caught_up(deadline, Event::Read)).await;
             }
-            forwarded.map(to_answer)
+            let answer = forwarded.map(to_answer)?;
+            if matches!(&answer, Answer::Rejected(Rejected::Unknown(why)) if why == OUTCOME_TOO_LARGE)
+            {
+                // The command is committed, so this member will have its outcome too.
+                sleep_until(deadline).await;
+            }
+            Ok(answer)
         };
         tokio::select! {
             biased;

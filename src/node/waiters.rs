@@ -10,8 +10,9 @@ use std::{
 };
 
 use parking_lot::Mutex;
+use prost::Message as _;
 use tokio::{
-    sync::oneshot,
+    sync::{OwnedSemaphorePermit, Semaphore, oneshot},
     time::{Instant, timeout, timeout_at},
 };
 
@@ -19,7 +20,7 @@ use crate::{
     error::Rejected,
     proto::{Outcome, RequestId},
     replica::{Answer, Event},
-    transport::{Inbox, Refused},
+    transport::{Inbox, OUTCOME_TOO_LARGE, Refused},
 };
 
 /// Time that the raft task has to report the outcome of a request that timed out. It answers within
@@ -29,7 +30,17 @@ const VERDICT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Number of independently locked tables, to reduce lock contention.
 const SHARDS: usize = 16;
 
-type Shard = HashMap<RequestId, oneshot::Sender<Answer>>;
+/// Maximum bytes of the large outcomes that wait to be sent to followers. The apply thread makes
+/// them faster than a connection takes them. A single larger one takes all of this.
+const MAX_FORWARDED_BYTES: usize = 8 << 20;
+
+/// Size up to which an outcome is not counted. The number of requests in flight bounds these.
+const SMALL_OUTCOME_BYTES: usize = 16 << 10;
+
+/// An answer, and the memory that is reserved for it until its request takes it.
+type Delivery = (Answer, Option<OwnedSemaphorePermit>);
+
+type Shard = HashMap<RequestId, oneshot::Sender<Delivery>>;
 
 /// Table of the requests in flight in this process. Clones share it.
 #[derive(Debug, Clone)]
@@ -42,6 +53,8 @@ struct WaiterTable {
     member: u64,
     nonce: u64,
     sequence: AtomicU64,
+    /// Bytes of [`MAX_FORWARDED_BYTES`] that are free.
+    forwarded_bytes: Arc<Semaphore>,
     // Locks because tasks register requests, and the raft task and the apply thread complete them.
     // Each is held for one lookup.
     shards: [Mutex<Shard>; SHARDS],
@@ -50,26 +63,43 @@ struct WaiterTable {
 impl Waiters {
     /// Creates a table. Its request ids contain this member and a nonce for this start.
     pub fn new(member: u64, nonce: u64) -> Self {
-        let shards = std::array::from_fn(|_| Mutex::default());
-        Self {
-            shared: Arc::new(WaiterTable { member, nonce, sequence: AtomicU64::new(1), shards }),
-        }
+        let table = WaiterTable {
+            member,
+            nonce,
+            sequence: AtomicU64::new(1),
+            forwarded_bytes: Arc::new(Semaphore::new(MAX_FORWARDED_BYTES)),
+            shards: std::array::from_fn(|_| Mutex::default()),
+        };
+        Self { shared: Arc::new(table) }
     }
 
-    /// Completes a request with the replica's answer, if anyone still waits for it. Ignores an
-    /// outcome without a result: the apply thread has already delivered that one.
+    /// Completes a request, if anyone still waits for it. Ignores an outcome without a result: the
+    /// apply thread has already taken that one.
     pub fn complete(&self, id: &RequestId, answer: Answer) {
-        if !matches!(answer, Answer::Outcome(Outcome { result: None, .. })) {
-            self.complete_with(id, || answer);
+        if matches!(answer, Answer::Outcome(Outcome { result: None, .. })) {
+            return;
         }
-    }
-
-    /// Completes a request. Builds the answer only if someone waits for it.
-    pub fn complete_with(&self, id: &RequestId, answer: impl FnOnce() -> Answer) {
         let waiter = self.shard(id).lock().remove(id);
         if let Some(waiter) = waiter {
             // The waiting task may have been dropped just now.
-            let _gone = waiter.send(answer());
+            let _gone = waiter.send(self.reserve(id, answer));
+        }
+    }
+
+    /// Reserves memory for a large outcome that goes to a follower. Without memory the outcome is
+    /// left out, because the follower gets the same one when it applies the command.
+    fn reserve(&self, id: &RequestId, answer: Answer) -> Delivery {
+        let bytes = match &answer {
+            Answer::Outcome(outcome) if id.member != self.shared.member => outcome.encoded_len(),
+            _ => 0,
+        };
+        if bytes <= SMALL_OUTCOME_BYTES {
+            return (answer, None);
+        }
+        let permits = bytes.min(MAX_FORWARDED_BYTES) as u32;
+        match Arc::clone(&self.shared.forwarded_bytes).try_acquire_many_owned(permits) {
+            Ok(memory) => (answer, Some(memory)),
+            Err(_) => (Answer::Rejected(Rejected::Unknown(OUTCOME_TOO_LARGE.to_owned())), None),
         }
     }
 
@@ -140,7 +170,7 @@ impl Waiters {
 pub(super) struct WaiterGuard<'a> {
     waiters: &'a Waiters,
     pub id: RequestId,
-    receiver: oneshot::Receiver<Answer>,
+    receiver: oneshot::Receiver<Delivery>,
     /// Inbox of the raft task, if the request was sent there.
     asked: Option<&'a Inbox>,
 }
@@ -148,7 +178,7 @@ pub(super) struct WaiterGuard<'a> {
 impl WaiterGuard<'_> {
     /// Waits for the answer. Cancel safe, but must not be called again after it has returned.
     pub async fn answer(&mut self) -> Answer {
-        (&mut self.receiver).await.unwrap_or_else(|_| unanswered())
+        (&mut self.receiver).await.map_or_else(|_| unanswered(), |(answer, _memory)| answer)
     }
 }
 
@@ -183,7 +213,7 @@ mod tests {
         let outcome = Outcome { index: 5, result: Some(Is::Revision(9)), ..Outcome::default() };
         let mut first = waiters.passed_on();
         let id = first.id;
-        waiters.complete_with(&id, || Answer::Outcome(outcome.clone()));
+        waiters.complete(&id, Answer::Outcome(outcome.clone()));
         // A peer may repeat an id before the replica has reported the outcome.
         let mut again = waiters.enter(id, None);
         waiters.complete(&id, Answer::Outcome(Outcome { index: 5, ..Outcome::default() }));
@@ -200,6 +230,32 @@ mod tests {
         let waiters = Waiters::new(1, 7);
         let id = waiters.passed_on().id;
         assert!(waiters.shard(&id).lock().is_empty());
-        waiters.complete_with(&id, || unreachable!("nobody waits"));
+    }
+
+    /// Completes a new request of `member` with an outcome of about `bytes` bytes.
+    fn completed(waiters: &Waiters, member: u64, bytes: usize) -> WaiterGuard<'_> {
+        let waiting = waiters.enter(RequestId { member, ..waiters.next_id() }, None);
+        let result = Some(Is::Conflict("x".repeat(bytes)));
+        waiters.complete(&waiting.id, Answer::Outcome(Outcome { result, ..Outcome::default() }));
+        waiting
+    }
+
+    fn has_outcome(mut waiting: WaiterGuard<'_>) -> bool {
+        match waiting.answer().now_or_never() {
+            Some(Answer::Outcome(_)) => true,
+            Some(Answer::Rejected(Rejected::Unknown(why))) if why == OUTCOME_TOO_LARGE => false,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    #[test]
+    fn large_outcomes_wait_for_followers_only_within_a_limit() {
+        let waiters = Waiters::new(1, 7);
+        let first = completed(&waiters, 2, 2 * MAX_FORWARDED_BYTES);
+        assert!(!has_outcome(completed(&waiters, 3, 1 << 20)));
+        assert!(has_outcome(completed(&waiters, 3, 1 << 10)), "a small one");
+        assert!(has_outcome(completed(&waiters, 1, 1 << 20)), "one for a client of this member");
+        assert!(has_outcome(first));
+        assert!(has_outcome(completed(&waiters, 3, 1 << 20)), "the first has been taken");
     }
 }

@@ -46,6 +46,11 @@ pub(super) const PATH: &str = "/raft/stream/forwards";
 /// message around the body.
 pub(super) const MAX_FORWARD_BYTES: usize = 20 << 20;
 
+/// Text of the answer with which a leader leaves out the outcome of a command that it has applied.
+/// Followers recognize it, and wait for their own.
+pub const OUTCOME_TOO_LARGE: &str =
+    "the request was processed, but its response is too large to forward";
+
 /// Maximum number of requests of one stream that wait for their answers.
 pub(super) const MAX_UNANSWERED: usize = 4_096;
 
@@ -352,8 +357,7 @@ pub(super) fn encode_write(
     for (place, response) in answers {
         let mut answer = ForwardAnswer { place, response: Some(response) };
         if answer.encoded_len() > MAX_ANSWER_BYTES {
-            let why = "the request was processed, but its response is too large to forward";
-            let result = Some(forward_response::Result::Unknown(why.to_owned()));
+            let result = Some(forward_response::Result::Unknown(OUTCOME_TOO_LARGE.to_owned()));
             answer.response = Some(ForwardResponse { result });
         }
         frame::append(&answer, &mut frames);

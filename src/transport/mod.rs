@@ -50,6 +50,7 @@ use crate::{
 
 pub use client::{CallError, ForwardError, PeerClient};
 pub use directory::{Directory, Verdict};
+pub(crate) use forward_stream::OUTCOME_TOO_LARGE;
 pub use forwarder::Forwarder;
 pub use inbox::{Inbox, Mailbox, Refused};
 pub use outbox::Outboxes;
