@@ -20,7 +20,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{Limits, turn::give_turn_back};
-use crate::{error::Fatal, machine::MAX_RESPONSE_BYTES, node::Handle};
+use crate::{error::Fatal, node::Handle};
 
 /// Minimum number of concurrent range scans. Each keeps a thread busy, and running more scans than
 /// there are processors finishes none earlier and delays others. Each may build a response of the
@@ -64,10 +64,6 @@ const MIN_BUFFERED_BYTES: usize = 2 << 20;
 /// Maximum size in bytes of a response that is not counted against the memory for responses. The
 /// memory for small responses is bounded by the number of requests in flight.
 const SMALL_ANSWER_BYTES: usize = 64 << 10;
-
-/// Minimum memory for responses to writes that wait to be sent, in bytes. The state machine returns
-/// this much from one batch, however fast the clients read.
-const MIN_WAITING_BYTES: usize = 2 * MAX_RESPONSE_BYTES as usize;
 
 /// Limits on the reads of one client, over all protocols.
 #[derive(Debug)]
@@ -209,7 +205,6 @@ impl Reads {
     /// Returns new limits, with the share of a first client.
     pub(super) fn new(limits: &Limits) -> Self {
         let answers_kib = limits.answer_memory_bytes >> 10;
-        let waiting_kib = answers_kib.max(MIN_WAITING_BYTES >> 10);
         let affordable_scans = limits.answer_memory_bytes / 2 / MIN_BUFFERED_BYTES;
         let scans = max_scans().min(affordable_scans).max(MIN_SCANS);
         let affordable_disk_reads = limits.answer_memory_bytes / ANSWER_BYTES_PER_DISK_READ;
@@ -221,7 +216,7 @@ impl Reads {
             streams: Limit::new(limits.max_streams, limits.max_streams * 7 / 8),
             stream_reads: Arc::new(Semaphore::new(MAX_STREAM_READS)),
             answers: Limit::new(answers_kib, answers_kib / 8 * 7),
-            waiting: Limit::new(waiting_kib, waiting_kib / 8 * 7),
+            waiting: Limit::new(answers_kib, answers_kib / 8 * 7),
         }
     }
 
@@ -471,13 +466,14 @@ mod tests {
         let greedy = Reads::new(&Limits { answer_memory_bytes: 12 << 20, ..Limits::new(1) });
         let modest = greedy.for_another_client();
         let all = greedy.memory(12 << 20).expect("nothing is taken");
-        let write = || Box::pin(greedy.memory_in_time(8 << 20, Duration::MAX));
+        let write = || Box::pin(greedy.memory_in_time(3 << 19, Duration::MAX));
         let mut waiting = Vec::from_iter((0..7).map(|_| write()));
         for response in &mut waiting {
             assert!(poll!(response).is_pending());
         }
         assert!(matches!(write().now_or_never(), Some(Err(NoRoom))));
-        assert!(modest.memory_in_time(8 << 20, Duration::MAX).now_or_never().is_none());
+        let _rest = modest.memory(3 << 19).expect("what the first client leaves");
+        assert!(modest.memory_in_time(3 << 19, Duration::MAX).now_or_never().is_none());
         drop(all);
         let _sent = waiting.remove(0).await.expect("there is room");
         assert!(write().now_or_never().is_none(), "the first waits no longer");

@@ -55,7 +55,7 @@ const MAX_DELETED_BYTES: usize = 256 << 20;
 
 /// Response bytes after which a batch ends, so that many entries with large responses are not in
 /// memory at once.
-const MAX_BATCH_RESPONSE_BYTES: u64 = 2 * MAX_RESPONSE_BYTES;
+const MAX_BATCH_RESPONSE_BYTES: u64 = 4 << 20;
 
 /// The replicated state machine over one state database. It is the only writer of that database.
 ///
