@@ -16,7 +16,7 @@ use std::{
 
 use metastore_bench::{
     Options as LoadOptions, Workload,
-    kubernetes::{self, Activity, Load, Shape},
+    kubernetes::{self, Activity, Load, Shape, Summary},
 };
 use metastore_client::quantity::{parse_count, parse_size};
 
@@ -407,7 +407,6 @@ impl Proof<'_> {
     fn record_periods(&mut self, periods: &[Activity]) {
         let Some(last) = periods.last() else { return };
         let all = sum(periods).summary();
-        let failed = all.writes.errors.values().chain(all.pages.errors.values()).sum::<u64>();
         for (unit, value) in [
             ("minutes", last.end.as_secs_f64() / 60.0),
             ("writes a second", all.writes.per_second),
@@ -417,7 +416,7 @@ impl Proof<'_> {
             ("watches resumed", all.counts.resumed_watches as f64),
             ("lists verified", all.counts.lists as f64),
             ("compactions", all.counts.compactions as f64),
-            ("failed requests", (failed + all.counts.failed_compactions) as f64),
+            ("failed requests", failed_requests(&all)),
         ] {
             self.record("whole run", unit, value);
         }
@@ -436,6 +435,7 @@ impl Proof<'_> {
         self.record(name, "writes a second", summary.writes.per_second);
         self.record(name, "ms, p99 of writes", summary.writes.latency_us.p99 / 1e3);
         self.record(name, "ms, p99 of pages", summary.pages.latency_us.p99 / 1e3);
+        self.record(name, "failed requests", failed_requests(&summary));
         let times = summary.end_seconds - summary.writes.seconds..=summary.end_seconds;
         let samples =
             self.samples.iter().filter(|sample| times.contains(&sample.time.as_secs_f64()));
@@ -453,6 +453,11 @@ fn sum(periods: &[Activity]) -> Activity {
     let mut sum = Activity::default();
     periods.iter().for_each(|period| sum.extend(period));
     sum
+}
+
+fn failed_requests(summary: &Summary) -> f64 {
+    let errors = summary.writes.errors.values().chain(summary.pages.errors.values());
+    (errors.sum::<u64>() + summary.counts.failed_compactions) as f64
 }
 
 fn gb(bytes: u64) -> f64 {
