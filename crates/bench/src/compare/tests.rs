@@ -54,6 +54,14 @@ fn delays_reach_the_members() {
 }
 
 #[test]
+fn the_rows_of_kubernetes_measure_its_work_and_its_pages() {
+    let Some(output) = quick(&["--only", "kubernetes|first page"]) else { return };
+    let work = "writes, watches, lists and compactions | writes a second";
+    assert!(value(&output, work) > 0.0, "{output}");
+    assert!(output.contains("| 1,000 keys: count | ms |"), "{output}");
+}
+
+#[test]
 fn the_loads_run_with_a_limit_on_memory() {
     let Some(output) = quick(&["--only", "put, 1 client", "--memory", "512 MiB"]) else { return };
     assert!(output.contains("and `--memory "), "{output}");

@@ -37,13 +37,8 @@ pub(super) fn measure(trial: &mut Trial) -> Result<()> {
     trial.table.note(format!("{} values of 2 KiB: {:.0} MiB.", thousands(keys), mib(live)));
     trial.table.note("etcd maps its file into memory, so it reads without read calls.");
     let mut cluster = Cluster::start(trial.store, trial.options.program(trial.store), 1)?;
-    let fill = Load {
-        key_space: keys,
-        value_size: VALUE_BYTES,
-        ..rows::options(&cluster, Workload::Fill, BUSY)
-    };
-    let report = trial.run(&cluster, "fill", fill)?;
-    trial.record("fill", "a second", report.figures.per_second);
+    let filled_per_second = fill(trial, &cluster, keys)?;
+    trial.record("fill", "a second", filled_per_second);
     let free = loads(trial, &cluster, keys, "no limit")?;
     let size = usage::size_on_disk(&cluster.data_dir(0));
     record_size(trial, "on disk after the fill and those puts", size, live);
@@ -80,10 +75,30 @@ fn record_size(trial: &mut Trial, name: &str, size: u64, live: u64) {
     trial.record(name, "times the values", size as f64 / live as f64);
 }
 
-/// Measures a page, a count, random reads and puts. Returns the puts per second.
-fn loads(trial: &mut Trial, cluster: &Cluster, keys: u64, memory: &str) -> Result<f64> {
+/// Measures the first page and the count of stores that fit into memory.
+pub(super) fn first_pages(trial: &mut Trial) -> Result<()> {
+    let cluster = Cluster::start(trial.store, trial.options.program(trial.store), 1)?;
+    for keys in trial.options.pick([3_000, 300_000], [100, 1_000]) {
+        fill(trial, &cluster, keys)?;
+        page_and_count(trial, &cluster, keys, &format!("{} keys", thousands(keys)))?;
+    }
+    Ok(())
+}
+
+/// Writes this many keys. Returns the puts per second.
+fn fill(trial: &mut Trial, cluster: &Cluster, keys: u64) -> Result<f64> {
+    let fill = Load {
+        key_space: keys,
+        value_size: VALUE_BYTES,
+        ..rows::options(cluster, Workload::Fill, BUSY)
+    };
+    Ok(trial.run(cluster, "fill", fill)?.figures.per_second)
+}
+
+/// Measures one first page and one count, under names that begin with `prefix`.
+fn page_and_count(trial: &mut Trial, cluster: &Cluster, keys: u64, prefix: &str) -> Result<()> {
     for (name, page_keys) in [("first page of 500 keys", PAGE_KEYS), ("count", 0)] {
-        let name = format!("{memory}: {name}");
+        let name = format!("{prefix}: {name}");
         let from_files = cluster.io("rchar")?;
         let from_disk = cluster.io("read_bytes")?;
         let begun = Instant::now();
@@ -98,6 +113,12 @@ fn loads(trial: &mut Trial, cluster: &Cluster, keys: u64, memory: &str) -> Resul
         trial.record(&name, "MiB of read calls", mib(cluster.io("rchar")? - from_files));
         trial.record(&name, "MiB from the disk", mib(cluster.io("read_bytes")? - from_disk));
     }
+    Ok(())
+}
+
+/// Measures a page, a count, random reads and puts. Returns the puts per second.
+fn loads(trial: &mut Trial, cluster: &Cluster, keys: u64, memory: &str) -> Result<f64> {
+    page_and_count(trial, cluster, keys, memory)?;
     let load = |trial: &Trial, workload, clients, share| Load {
         key_space: keys,
         value_size: VALUE_BYTES,

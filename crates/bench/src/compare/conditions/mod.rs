@@ -42,7 +42,7 @@ const fn condition(
 }
 
 /// All conditions, in the order in which they run.
-pub const ALL: [Condition; 9] = [
+pub const ALL: [Condition; 11] = [
     condition("failover", "`kill -9` of the leader", |trial| {
         leader_loss::measure(trial, Signal::KILL, 5)
     }),
@@ -61,6 +61,8 @@ pub const ALL: [Condition; 9] = [
     condition("idle", "no requests", work::idle),
     condition("threads", "processor time of the leader for a put", work::threads),
     condition("written", "bytes that reach the disks", work::written),
+    condition("kubernetes", "the work of API servers, at a fixed rate", work::kubernetes),
+    condition("first page", "a paged list and a count, on one member", big::first_pages),
     Condition { is_long: true, ..condition("big", "one member with much data", big::measure) },
 ];
 

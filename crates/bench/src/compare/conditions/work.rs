@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use metastore_bench::{Content, Options as Load, Workload};
+use metastore_bench::{Content, Options as Load, Workload, kubernetes::Shape};
 
 use super::Trial;
 use crate::compare::{
@@ -22,6 +22,9 @@ const SETTLING: Duration = Duration::from_secs(4);
 
 /// Share of a put's processor time below which a thread is not listed.
 const LISTED_SHARE: f64 = 0.005;
+
+/// Writes per second of the row `kubernetes`. Both stores hold it, so they do the same work.
+const KUBERNETES_RATE: u64 = 500;
 
 /// Measures the mean of a member that gets no requests.
 pub(super) fn idle(trial: &mut Trial) -> Result<()> {
@@ -122,5 +125,40 @@ pub(super) fn written(trial: &mut Trial) -> Result<()> {
         "The counters of the members count whole pages of the page cache, which may be far larger \
          than what reaches the disk. The disk counts other programs too.",
     );
+    Ok(())
+}
+
+/// Measures the processor time and the written bytes of all members under the load of Kubernetes,
+/// from its fill to a clean stop.
+pub(super) fn kubernetes(trial: &mut Trial) -> Result<()> {
+    let mut cluster = trial.start(Setup::default())?;
+    let duration = trial.options.pick(5 * trial.options.measured(), Duration::from_secs(1));
+    let shape = Shape {
+        nodes: trial.options.pick(1_000, 10),
+        pods: trial.options.pick(1_000, 10),
+        list_interval: duration / 10,
+        compact_interval: duration / 3,
+        ..Shape::default()
+    };
+    let load = Load {
+        duration,
+        warm_up: Duration::ZERO,
+        rate: Some(KUBERNETES_RATE),
+        // Each of three API servers watches each kind once.
+        watchers: 3,
+        kubernetes: shape,
+        ..rows::options(&cluster, Workload::Kubernetes, 64)
+    };
+    let name = "writes, watches, lists and compactions";
+    rustix::fs::sync();
+    let written = usage::io(process::id(), "write_bytes")? + cluster.io("write_bytes")?;
+    let cpu = cluster.cpu()?;
+    let report = trial.run(&cluster, name, load)?;
+    let cpu = cluster.cpu()? - cpu;
+    cluster.stop_all()?;
+    let written = usage::io(process::id(), "write_bytes")? - written;
+    trial.record(name, "writes a second", report.figures.per_second);
+    trial.record(name, "ms of processor time, all members", ms(cpu));
+    trial.record(name, "MiB written, all members", mib(written));
     Ok(())
 }
