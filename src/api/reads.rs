@@ -11,11 +11,12 @@
 
 use std::{sync::Arc, thread::available_parallelism, time::Duration};
 
+use parking_lot::Mutex;
 use slog::{Logger, crit};
 use tokio::{
     runtime,
     sync::{OwnedSemaphorePermit, Semaphore},
-    time::timeout,
+    time::{Instant, sleep_until, timeout},
 };
 use tokio_util::sync::CancellationToken;
 
@@ -65,6 +66,13 @@ const MIN_BUFFERED_BYTES: usize = 2 << 20;
 /// memory for small responses is bounded by the number of requests in flight.
 const SMALL_ANSWER_BYTES: usize = 64 << 10;
 
+/// Memory for a burst of responses to writes, in KiB. One log entry returns up to 64 MiB at once,
+/// however fast the clients read. With this, one client of the smallest budget can take them all.
+const BURST_KIB: usize = 50 << 10;
+
+/// Time in which no response got memory, after which those of a burst wait no longer.
+const STALL: Duration = Duration::from_secs(1);
+
 /// Limits on the reads of one client, over all protocols.
 #[derive(Debug)]
 pub(super) struct Reads {
@@ -77,6 +85,10 @@ pub(super) struct Reads {
     answers: Limit,
     /// Memory for responses to writes while they wait for `answers`, in KiB.
     waiting: Limit,
+    /// Memory for further ones, which wait only while `answers` changes hands, in KiB.
+    burst: Limit,
+    /// Time at which a response of any client last got memory.
+    last_reserved: Arc<Mutex<Instant>>,
 }
 
 /// Limit of all clients, and one client's share of it.
@@ -217,6 +229,8 @@ impl Reads {
             stream_reads: Arc::new(Semaphore::new(MAX_STREAM_READS)),
             answers: Limit::new(answers_kib, answers_kib / 8 * 7),
             waiting: Limit::new(answers_kib, answers_kib / 8 * 7),
+            burst: Limit::new(BURST_KIB, BURST_KIB / 8 * 7),
+            last_reserved: Arc::new(Mutex::new(Instant::now())),
         }
     }
 
@@ -230,6 +244,8 @@ impl Reads {
             stream_reads: Arc::clone(&self.stream_reads),
             answers: self.answers.for_another_client(),
             waiting: self.waiting.for_another_client(),
+            burst: self.burst.for_another_client(),
+            last_reserved: Arc::clone(&self.last_reserved),
         }
     }
 
@@ -266,7 +282,20 @@ impl Reads {
             return Ok(None);
         }
         let memory = self.answers.try_acquire(self.answers.permits(bytes));
-        memory.map(|memory| Some(AnswerMemory(Arc::new(memory)))).ok_or(NoRoom)
+        memory.map(|memory| Some(self.reserved(memory))).ok_or(NoRoom)
+    }
+
+    fn reserved(&self, memory: Permits) -> AnswerMemory {
+        *self.last_reserved.lock() = Instant::now();
+        AnswerMemory(Arc::new(memory))
+    }
+
+    /// Waits until no response has got memory for [`STALL`].
+    async fn stalled(&self) {
+        let due = || *self.last_reserved.lock() + STALL;
+        while Instant::now() < due() {
+            sleep_until(due()).await;
+        }
     }
 
     /// Reserves memory as [`Reads::memory`] does, but reuses the memory that was reserved before
@@ -292,7 +321,7 @@ impl Reads {
             return memory;
         }
         give_turn_back();
-        AnswerMemory(Arc::new(self.answers.acquire(self.answers.permits(bytes)).await))
+        self.reserved(self.answers.acquire(self.answers.permits(bytes)).await)
     }
 
     /// Returns where to read the newest value of a key. `stored_bytes` returns the size of the
@@ -320,7 +349,7 @@ impl Reads {
 
     /// Reserves memory as [`Reads::memory`] does, for the response to a write. That cannot be dropped
     /// and read again, so it waits in memory: for at most `time_limit`, and only while the waiting
-    /// responses are within a limit of their own.
+    /// responses are within a limit of their own. Clients that read may exceed that for a burst.
     pub(super) async fn memory_in_time(
         &self,
         bytes: usize,
@@ -329,8 +358,17 @@ impl Reads {
         if let Ok(memory) = self.memory(bytes) {
             return Ok(memory);
         }
-        let _waiting = self.waiting.try_acquire(self.waiting.permits(bytes)).ok_or(NoRoom)?;
-        timeout(time_limit, self.memory_later(bytes)).await.map(Some).map_err(|_| NoRoom)
+        let waiting = self.waiting.try_acquire(self.waiting.permits(bytes));
+        let is_burst = waiting.is_none();
+        let _waiting =
+            waiting.or_else(|| self.burst.try_acquire(self.burst.permits(bytes))).ok_or(NoRoom)?;
+        tokio::select! {
+            biased;
+            memory = timeout(time_limit, self.memory_later(bytes)) => {
+                memory.map(Some).map_err(|_| NoRoom)
+            }
+            () = self.stalled(), if is_burst => Err(NoRoom),
+        }
     }
 
     /// Returns the maximum size of the pairs of a response that is built in memory, in bytes. Each
@@ -353,168 +391,4 @@ async fn acquire(semaphore: &Arc<Semaphore>, permits: u32) -> OwnedSemaphorePerm
 }
 
 #[cfg(test)]
-mod tests {
-    use futures_util::{FutureExt as _, poll};
-
-    use super::*;
-
-    const ANSWERS_KIB: usize = MAX_ANSWER_BYTES >> 10;
-    const CLIENT_ANSWERS_KIB: usize = ANSWERS_KIB / 8 * 7;
-
-    #[tokio::test]
-    async fn scans_wait_for_a_free_slot() {
-        let reads = Reads::new(&Limits::new(1));
-        let mut slots = Vec::new();
-        for _ in 0..max_scans() {
-            slots.push(reads.scan_slot().await);
-        }
-        let next = reads.for_another_client();
-        let mut next = Box::pin(next.scan_slot());
-        assert!(poll!(&mut next).is_pending());
-        assert!(reads.line_slot().now_or_never().is_some(), "lines have slots of their own");
-        slots.pop();
-        assert!(poll!(&mut next).is_ready());
-    }
-
-    #[tokio::test]
-    async fn reads_of_single_keys_on_disk_do_not_wait_for_scans() {
-        let reads = Reads::new(&Limits::new(1));
-        let unasked = || Err("it is not to be asked");
-        assert!(matches!(reads.place(true, unasked).await, Ok(ReadThread::OnDisk)));
-        let _scans = reads.scans.acquire(max_scans() as u32).await;
-        let mut slots = Vec::new();
-        for _ in 0..MAX_DISK_READS {
-            slots.push(reads.disk_slot().await);
-        }
-        assert_eq!(reads.disk.all.available_permits(), 0);
-    }
-
-    #[test]
-    fn a_small_budget_has_fewer_reads_from_disk() {
-        let limits = Limits { answer_memory_bytes: 12 << 20, ..Limits::new(1) };
-        assert_eq!(Reads::new(&limits).disk.total, 16);
-    }
-
-    #[test]
-    fn a_result_keeps_its_slot_until_it_is_taken() {
-        let runtime = runtime::Builder::new_current_thread().max_blocking_threads(1).build();
-        runtime.expect("a runtime").block_on(async {
-            let reads = Reads::new(&Limits::new(1));
-            let taken = || reads.disk.total - reads.disk.all.available_permits();
-            let (finish, may_finish) = std::sync::mpsc::channel();
-            let mut reading = Box::pin(reads.disk_slot().await.run(move || may_finish.recv()));
-            assert!(poll!(&mut reading).is_pending());
-            finish.send(7).expect("the read waits");
-            // The only blocking thread runs this after the read.
-            tokio::task::spawn_blocking(|| ()).await.expect("no panic");
-            assert_eq!(taken(), 1);
-            assert_eq!(reading.await, Some(Ok(7)));
-            assert_eq!(taken(), 0);
-        });
-    }
-
-    #[tokio::test]
-    async fn a_large_value_is_read_aside_while_others_are_in_memory() {
-        let reads = Reads::new(&Limits::new(1));
-        let large = || Ok::<_, ()>(SMALL_ANSWER_BYTES + 1);
-        let unasked = || Err("it is not to be asked");
-        assert!(matches!(reads.place(false, unasked).await, Ok(ReadThread::Here)));
-        let first = reads.memory(1 << 20).expect("nothing is taken").expect("a large one");
-        let small = reads.place(false, || Ok::<_, ()>(SMALL_ANSWER_BYTES)).await;
-        assert!(matches!(small, Ok(ReadThread::Here)));
-        let Ok(ReadThread::Aside(Some(memory))) = reads.place(false, large).await else {
-            panic!("a large one is read aside");
-        };
-        let rest = reads.memory((CLIENT_ANSWERS_KIB - (1 << 10) - 65) << 10).expect("what is left");
-        let mut waits = Box::pin(reads.place(false, large));
-        assert!(poll!(&mut waits).is_pending(), "there is no memory");
-        drop(rest);
-        assert!(matches!(
-            poll!(&mut waits),
-            std::task::Poll::Ready(Ok(ReadThread::Aside(Some(_))))
-        ));
-        let rest = reads.memory((CLIENT_ANSWERS_KIB - (1 << 10) - 65) << 10).expect("what is left");
-        // The value has grown meanwhile, shrunk, or kept its size.
-        let after = |bytes| reads.memory_after(Some(memory.clone()), bytes);
-        assert_eq!(after(1 << 20).err(), Some(NoRoom));
-        assert!(matches!(after(1), Ok(None)));
-        assert!(matches!(after(SMALL_ANSWER_BYTES + 1), Ok(Some(_))));
-        drop((first, rest, memory));
-        assert!(matches!(reads.place(false, unasked).await, Ok(ReadThread::Here)));
-    }
-
-    #[tokio::test]
-    async fn large_answers_share_memory() {
-        let reads = Reads::new(&Limits::new(1));
-        let all = reads.memory(ANSWERS_KIB << 11).expect("nothing is taken");
-        assert!(matches!(reads.memory(SMALL_ANSWER_BYTES), Ok(None)));
-        let large = SMALL_ANSWER_BYTES + 1;
-        assert_eq!(reads.memory(large).err(), Some(NoRoom));
-        let soon = Duration::from_millis(10);
-        assert_eq!(reads.memory_in_time(large, soon).await.err(), Some(NoRoom));
-        let mut later = Box::pin(reads.memory_later(large));
-        assert!(poll!(&mut later).is_pending());
-        drop(all);
-        let later = later.await;
-        assert!(matches!(reads.memory(large), Ok(Some(_))));
-        drop(later);
-        assert!(matches!(reads.memory_in_time(large, soon).await, Ok(Some(_))));
-    }
-
-    #[tokio::test]
-    async fn responses_to_writes_wait_only_within_a_limit() {
-        let greedy = Reads::new(&Limits { answer_memory_bytes: 12 << 20, ..Limits::new(1) });
-        let modest = greedy.for_another_client();
-        let all = greedy.memory(12 << 20).expect("nothing is taken");
-        let write = || Box::pin(greedy.memory_in_time(3 << 19, Duration::MAX));
-        let mut waiting = Vec::from_iter((0..7).map(|_| write()));
-        for response in &mut waiting {
-            assert!(poll!(response).is_pending());
-        }
-        assert!(matches!(write().now_or_never(), Some(Err(NoRoom))));
-        let _rest = modest.memory(3 << 19).expect("what the first client leaves");
-        assert!(modest.memory_in_time(3 << 19, Duration::MAX).now_or_never().is_none());
-        drop(all);
-        let _sent = waiting.remove(0).await.expect("there is room");
-        assert!(write().now_or_never().is_none(), "the first waits no longer");
-    }
-
-    #[tokio::test]
-    async fn one_client_leaves_memory_and_turns_for_another() {
-        let greedy = Reads::new(&Limits::new(1));
-        let modest = greedy.for_another_client();
-        let _all = greedy.memory(ANSWERS_KIB << 10).expect("nothing is taken");
-        let mut waiting = Box::pin(greedy.memory_later(1 << 20));
-        assert!(poll!(&mut waiting).is_pending());
-        assert!(matches!(modest.memory(64 << 20), Ok(Some(_))));
-
-        let scans = greedy.scans.acquire(max_scans() as u32).await;
-        let mut queued = Vec::from_iter((0..99).map(|_| Box::pin(greedy.scan_slot())));
-        assert!(queued.iter_mut().all(|scan| scan.now_or_never().is_none()));
-        let mut last = Box::pin(modest.scan_slot());
-        assert!(poll!(&mut last).is_pending());
-        drop(scans);
-        assert!(poll!(&mut last).is_ready());
-    }
-
-    #[tokio::test]
-    async fn a_stalled_client_does_not_delay_other_streams() {
-        let reads = Reads::new(&Limits::new(1));
-        let mut slots = Vec::new();
-        for _ in 0..MAX_STREAM_READS {
-            slots.push(reads.stream_slot().await);
-        }
-        assert!(reads.stream_slot().now_or_never().is_none(), "all are being read");
-        let mut slow = slots.pop().expect("a slot");
-        let (take, taken) = tokio::sync::oneshot::channel::<()>();
-        let runtime = runtime::Handle::current();
-        let thread = tokio::task::spawn_blocking(move || {
-            slow.wait(&runtime, taken).expect("the client takes it in the end");
-            slow
-        });
-        let other = reads.stream_slot().await;
-        take.send(()).expect("it waits");
-        drop(other);
-        assert!(thread.await.expect("no panic").turn.is_some(), "it reads on");
-    }
-}
+mod tests;
