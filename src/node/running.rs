@@ -46,8 +46,8 @@ impl Parts {
     /// Starts the threads and tasks. From here on, this member takes part in the cluster.
     pub(super) fn run(self: &Arc<Self>, opened: Opened) -> Result<(), Fatal> {
         let Opened { identity, recovered, machine } = opened;
-        let dir = self.config.node_dir();
-        let recovered = propose_own_hashes(&dir, &self.raft, recovered, &machine)?;
+        let recovered =
+            propose_own_hashes(&self.config.node_dir(), &self.raft, recovered, &machine)?;
         let (inbox, mailbox) = transport::inbox::channel();
         let directory = self.directory(identity, &recovered, &machine);
         self.lifecycle.ask(|lifecycle| inbox.suspend(lifecycle.doubt()));
@@ -61,7 +61,8 @@ impl Parts {
         let (alarms, corruption_mark) = CorruptionMark::new(self.config.id, machine.alarms());
         let (watch_feed, watching) =
             self.watching(&machine, &databases, corruption_mark.clone())?;
-        let (waiters, check) = (Waiters::new(self.config.id, nonce), self.check_wiring(&databases));
+        let waiters = Waiters::new(self.config.id, nonce, self.config.shares().answers / 2);
+        let check = self.check_wiring(&databases);
         let apply_thread = ApplyThread {
             machine,
             parts: Arc::clone(self),

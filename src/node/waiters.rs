@@ -30,10 +30,6 @@ const VERDICT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Number of independently locked tables, to reduce lock contention.
 const SHARDS: usize = 16;
 
-/// Maximum bytes of the large outcomes that wait to be sent to followers. The apply thread makes
-/// them faster than a connection takes them. A single larger one takes all of this.
-const MAX_FORWARDED_BYTES: usize = 8 << 20;
-
 /// Size up to which an outcome is not counted. The number of requests in flight bounds these.
 const SMALL_OUTCOME_BYTES: usize = 16 << 10;
 
@@ -53,7 +49,10 @@ struct WaiterTable {
     member: u64,
     nonce: u64,
     sequence: AtomicU64,
-    /// Bytes of [`MAX_FORWARDED_BYTES`] that are free.
+    /// Maximum bytes of the large outcomes that wait to be sent to followers. The apply thread makes
+    /// them faster than a connection takes them. A single larger one takes all of this.
+    max_forwarded_bytes: usize,
+    /// Those of them that are free.
     forwarded_bytes: Arc<Semaphore>,
     // Locks because tasks register requests, and the raft task and the apply thread complete them.
     // Each is held for one lookup.
@@ -62,12 +61,13 @@ struct WaiterTable {
 
 impl Waiters {
     /// Creates a table. Its request ids contain this member and a nonce for this start.
-    pub fn new(member: u64, nonce: u64) -> Self {
+    pub fn new(member: u64, nonce: u64, max_forwarded_bytes: usize) -> Self {
         let table = WaiterTable {
             member,
             nonce,
             sequence: AtomicU64::new(1),
-            forwarded_bytes: Arc::new(Semaphore::new(MAX_FORWARDED_BYTES)),
+            max_forwarded_bytes,
+            forwarded_bytes: Arc::new(Semaphore::new(max_forwarded_bytes)),
             shards: std::array::from_fn(|_| Mutex::default()),
         };
         Self { shared: Arc::new(table) }
@@ -96,7 +96,7 @@ impl Waiters {
         if bytes <= SMALL_OUTCOME_BYTES {
             return (answer, None);
         }
-        let permits = bytes.min(MAX_FORWARDED_BYTES) as u32;
+        let permits = bytes.min(self.shared.max_forwarded_bytes) as u32;
         match Arc::clone(&self.shared.forwarded_bytes).try_acquire_many_owned(permits) {
             Ok(memory) => (answer, Some(memory)),
             Err(_) => (Answer::Rejected(Rejected::Unknown(OUTCOME_TOO_LARGE.to_owned())), None),
@@ -209,7 +209,7 @@ mod tests {
 
     #[test]
     fn a_repeated_request_id_gets_no_empty_outcome() {
-        let waiters = Waiters::new(1, 7);
+        let waiters = Waiters::new(1, 7, 8 << 20);
         let outcome = Outcome { index: 5, result: Some(Is::Revision(9)), ..Outcome::default() };
         let mut first = waiters.passed_on();
         let id = first.id;
@@ -227,7 +227,7 @@ mod tests {
 
     #[test]
     fn a_cancelled_waiter_is_removed() {
-        let waiters = Waiters::new(1, 7);
+        let waiters = Waiters::new(1, 7, 8 << 20);
         let id = waiters.passed_on().id;
         assert!(waiters.shard(&id).lock().is_empty());
     }
@@ -250,8 +250,8 @@ mod tests {
 
     #[test]
     fn large_outcomes_wait_for_followers_only_within_a_limit() {
-        let waiters = Waiters::new(1, 7);
-        let first = completed(&waiters, 2, 2 * MAX_FORWARDED_BYTES);
+        let waiters = Waiters::new(1, 7, 8 << 20);
+        let first = completed(&waiters, 2, 16 << 20);
         assert!(!has_outcome(completed(&waiters, 3, 1 << 20)));
         assert!(has_outcome(completed(&waiters, 3, 1 << 10)), "a small one");
         assert!(has_outcome(completed(&waiters, 1, 1 << 20)), "one for a client of this member");

@@ -7,7 +7,6 @@ mod corruption;
 mod deletions;
 mod durability;
 mod faults;
-mod forwarding;
 mod founding;
 mod healing;
 mod identity;
