@@ -280,7 +280,8 @@ pub fn write_refused(refused: Refused) -> Status {
     match refused {
         Refused::ResponseTooLarge => Status::resource_exhausted(format!(
             "etcdserver: nothing was changed: the answer to a request that writes is limited to {} \
-             MiB; ask for fewer previous values, or read them first",
+             MiB, and those to concurrent ones to twice that; ask for fewer previous values, read \
+             them first, or send fewer at once",
             MAX_RESPONSE_BYTES >> 20
         )),
         refused => self::refused(refused, MAX_RESPONSE_BYTES),

@@ -334,7 +334,7 @@ impl From<Refused> for Refusal {
             ),
             Refused::ResponseTooLarge => Self::bad_request(
                 "response_too_large",
-                "nothing was changed: the answer would be over --max-response-bytes, or for a transaction over 64 MiB, 32 MiB if it writes; ask for less, or use ?list",
+                "nothing was changed: the answer would be over --max-response-bytes, or for a transaction over 64 MiB, 32 MiB if it writes, 64 MiB together with concurrent ones that write; ask for less, or use ?list",
             ),
         }
     }
