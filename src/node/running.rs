@@ -46,8 +46,8 @@ impl Parts {
     /// Starts the threads and tasks. From here on, this member takes part in the cluster.
     pub(super) fn run(self: &Arc<Self>, opened: Opened) -> Result<(), Fatal> {
         let Opened { identity, recovered, machine } = opened;
-        let recovered =
-            propose_own_hashes(&self.config.node_dir(), &self.raft, recovered, &machine)?;
+        let dir = self.config.node_dir();
+        let recovered = propose_own_hashes(&dir, &self.raft, recovered, &machine)?;
         let (inbox, mailbox) = transport::inbox::channel();
         let directory = self.directory(identity, &recovered, &machine);
         self.lifecycle.ask(|lifecycle| inbox.suspend(lifecycle.doubt()));
@@ -59,8 +59,7 @@ impl Parts {
         let log_thread = self.log_thread(&recovered, persist_tasks, &inbox)?;
         let replica = self.replica(&recovered, &machine, nonce)?;
         let (alarms, corruption_mark) = CorruptionMark::new(self.config.id, machine.alarms());
-        let (watch_feed, watching) =
-            self.watching(&machine, &databases, corruption_mark.clone())?;
+        let (watch_feed, watching) = self.watching(&machine, &databases, &corruption_mark)?;
         let waiters = Waiters::new(self.config.id, nonce, self.config.shares().answers / 2);
         let check = self.check_wiring(&databases);
         let apply_thread = ApplyThread {
@@ -242,7 +241,7 @@ impl Parts {
         &self,
         machine: &StateMachine<RocksEngine>,
         databases: &Arc<RwLock<Databases>>,
-        corruption_mark: CorruptionMark,
+        corruption_mark: &CorruptionMark,
     ) -> Result<(WatchFeed, WatchStreams), Fatal> {
         let shares = self.config.shares();
         let feed = WatchFeed::new(machine.revision(), machine.view().compacted()?);
@@ -259,8 +258,14 @@ impl Parts {
             ..WatchOptions::default()
         };
         let (metrics, cancel) = (self.metrics.clone(), self.handle.shared.closing.token());
-        let (watching, pump) =
-            WatchStreams::new(options, feed.clone(), view, corruption_mark, metrics, cancel);
+        let (watching, pump) = WatchStreams::new(
+            options,
+            feed.clone(),
+            view,
+            corruption_mark.clone(),
+            metrics,
+            cancel,
+        );
         // On the runtime for clients: notifying thousands of watchers takes a while, and no
         // heartbeat may wait for it.
         self.spawn_task(&self.clients, pump.run(tick));
