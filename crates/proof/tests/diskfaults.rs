@@ -47,8 +47,7 @@ async fn ask_late_follower() -> Result<Figures> {
         let written = follower.request(Method::PUT, &path, value.clone()).await;
         assert_eq!(written.expect("a put is answered").status, 204);
     }
-    let revision = async || leader.status().await?["revision"].as_u64();
-    let last_revision = eventually("the leader answers", revision).await? + TRANSACTIONS;
+    let last_revision = 1 + VALUES as u64 + TRANSACTIONS;
 
     // The follower applies nothing until the leader has answered all transactions.
     disk.set(Rule::always(Action::Delay(Duration::from_secs(60)), Calls::SYNC, Files::RAFT));
@@ -60,7 +59,7 @@ async fn ask_late_follower() -> Result<Figures> {
         let txn = txn.clone();
         answers.spawn(async move { follower.request(Method::POST, "/-/txn", txn).await });
     }
-    let is_applied = async || (revision().await? == last_revision).then_some(());
+    let is_applied = async || (leader.status().await?["revision"] == last_revision).then_some(());
     eventually("the leader applies the transactions", is_applied).await?;
     disk.clear();
 
