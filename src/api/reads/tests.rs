@@ -120,7 +120,7 @@ async fn responses_to_writes_wait_only_within_a_limit() {
     assert!(modest.memory_in_time(4 << 20, Duration::MAX).now_or_never().is_none());
     drop(all);
     let _sent = waiting.remove(0).await.expect("there is room");
-    assert!(!matches!(write().now_or_never(), Some(Err(_))), "the first waits no longer");
+    assert!(write().now_or_never().is_none(), "the first waits no longer");
 }
 
 #[tokio::test]
