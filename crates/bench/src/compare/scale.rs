@@ -67,8 +67,8 @@ pub struct ScaleOptions {
     #[arg(long)]
     settle: bool,
 
-    /// Duration of the run. It is extended so that the new member votes during all of the last
-    /// sixth.
+    /// Duration of the run, after a warm-up of two compaction intervals. It is extended so that the
+    /// new member votes during all of the last sixth.
     #[arg(long = "minutes", value_name = "N", default_value = "30", value_parser = parse_minutes)]
     duration: Duration,
 
@@ -105,6 +105,12 @@ impl ScaleOptions {
             report_interval: self.duration / PERIODS,
             ..full
         }
+    }
+
+    /// Returns the time after which the load is steady. Events begin to expire after one compaction
+    /// interval. The first compaction that discards history of the run comes after two.
+    fn warm_up(&self) -> Duration {
+        2 * self.shape().compact_interval
     }
 }
 
@@ -295,9 +301,7 @@ impl Proof<'_> {
         let elections = self.term - self.first_term;
         self.record("whole run", "elections", elections as f64);
         self.record_periods(&periods);
-        if let Some(unpaced) = unpaced_periods.filter(|unpaced| !unpaced.is_empty()) {
-            self.record_end("afterwards, without --rate", &unpaced);
-        }
+        self.record_part("afterwards, without --rate", &unpaced_periods.unwrap_or_default());
         self.record_size("end of the run");
         // A wrong answer ends the load, and the supervision then only knows that it has ended.
         loaded.map_err(|_| Stop::Failed("the load panicked".into()))??;
@@ -309,28 +313,29 @@ impl Proof<'_> {
         Ok(())
     }
 
-    /// Restarts a follower after a third of the time, replaces the other after half of it, and calls
-    /// `end` when the time is over.
+    /// Restarts a follower a third of the time after the warm-up, replaces the other after half of
+    /// it, and calls `end` when the time is over.
     fn supervise(&mut self, end: &dyn Fn(), has_ended: &dyn Fn() -> bool) -> Result<()> {
         let duration = self.scale.duration;
+        let warm_up = self.scale.warm_up();
         let restarted = self.cluster.after(self.leader);
         let replaced = self.cluster.after(restarted);
 
-        self.wait_until(duration / 3, has_ended)?;
+        self.wait_until(warm_up + duration / 3, has_ended)?;
         self.announce("a follower stops");
         self.cluster.stop(restarted)?;
         self.wait_until(self.begun.elapsed() + AWAY.min(duration / 20), has_ended)?;
         self.cluster.start_one(restarted)?;
         self.wait_for_voter("restarted member", restarted, has_ended)?;
 
-        self.wait_until(duration / 2, has_ended)?;
+        self.wait_until(warm_up + duration / 2, has_ended)?;
         self.announce("the other follower is replaced");
         self.cluster.replace(replaced, self.leader)?;
         self.wait_for_voter("new member", replaced, has_ended)?;
 
         // The last minutes are compared with the first, so they must not include the catch-up.
         let last_minutes = duration / PERIODS * PERIODS_AT_EACH_END as u32;
-        self.wait_until(duration.max(self.begun.elapsed() + last_minutes), has_ended)?;
+        self.wait_until((warm_up + duration).max(self.begun.elapsed() + last_minutes), has_ended)?;
         end();
         while !has_ended() {
             self.pause()?;
@@ -420,9 +425,13 @@ impl Proof<'_> {
         ] {
             self.record("whole run", unit, value);
         }
-        let count = PERIODS_AT_EACH_END.min(periods.len());
-        self.record_end("first minutes", &periods[..count]);
-        self.record_end("last minutes", &periods[periods.len() - count..]);
+        // A period ends a moment after it is due, so its middle says to which part it belongs.
+        let in_warm_up = |period: &Activity| period.end - period.length / 2 < self.scale.warm_up();
+        let (warm_up, steady) = periods.split_at(periods.partition_point(in_warm_up));
+        let count = PERIODS_AT_EACH_END.min(steady.len());
+        self.record_part("warm-up", warm_up);
+        self.record_part("first minutes", &steady[..count]);
+        self.record_part("last minutes", &steady[steady.len() - count..]);
         self.table.note(format!(
             "The rate of {} is that of {} nodes, each of which renews its lease every 10 s.",
             self.store.name(),
@@ -430,7 +439,11 @@ impl Proof<'_> {
         ));
     }
 
-    fn record_end(&mut self, name: &str, periods: &[Activity]) {
+    /// Records the figures of a part of the run, unless the run ended before it.
+    fn record_part(&mut self, name: &str, periods: &[Activity]) {
+        if periods.is_empty() {
+            return;
+        }
         let summary = sum(periods).summary();
         self.record(name, "writes a second", summary.writes.per_second);
         self.record(name, "ms, p99 of writes", summary.writes.latency_us.p99 / 1e3);

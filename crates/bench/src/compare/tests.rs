@@ -42,7 +42,9 @@ fn scale_loses_no_watch_while_members_are_restarted_and_replaced() {
     assert!(output.contains("| compaction of the fill | s until the members"), "{output}");
     assert!(value(&output, "whole run | watch events verified") > 0.0, "{output}");
     assert!(value(&output, "new member | s until it serves and votes") > 0.0, "{output}");
-    assert!(output.contains("| afterwards, without --rate | writes a second"), "{output}");
+    for part in ["warm-up", "first minutes", "last minutes", "afterwards, without --rate"] {
+        assert!(output.contains(&format!("| {part} | writes a second")), "{output}");
+    }
 }
 
 #[test]

@@ -14,7 +14,8 @@ const RENEWAL_SECONDS: f64 = 10.0;
 pub struct Activity {
     /// Time from the start of the run until the end of the period.
     pub end: Duration,
-    pub(super) length: Duration,
+    /// Duration of the period.
+    pub length: Duration,
     pub(super) writes: Tally,
     pub(super) pages: Tally,
     pub(super) counts: Counts,
