@@ -67,8 +67,10 @@ const PARALLEL: usize = 4;
 
 /// Member with the settings of a draw.
 struct Trial {
-    place: Place,
+    /// Comes first, so that it is dropped first: a member that still writes would keep its
+    /// directory from being removed.
     running: Running,
+    place: Place,
     notifications: UnixDatagram,
     /// URL of the readiness probe, unless the draw has other listeners for clients.
     probe: Option<String>,
@@ -102,7 +104,7 @@ impl Trial {
         command.stdout(log.try_clone().expect("a file")).stderr(log);
         let running = Running(metastore_harness::spawn(command).expect("start the program"));
         let probe = has_probe.then(|| format!("http://127.0.0.1:{}/readyz", ports[0].1));
-        Self { place, running, notifications, probe }
+        Self { running, place, notifications, probe }
     }
 
     /// Waits until the member has told its service manager that it is ready, and passes its probe.
