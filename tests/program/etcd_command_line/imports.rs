@@ -6,7 +6,6 @@ use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
-use reqwest::Method;
 use serde_json::{Value, json};
 
 use crate::etcd_command_line::{
@@ -101,11 +100,12 @@ async fn members_with_their_own_salts_agree_on_one_hash_and_keep_their_term() {
     let wrong = json!({"name": "root", "password": "wrong"});
     assert!(site.call(last, "auth/authenticate", wrong).await["token"].is_null());
     etcdctl(&site, 0, &format!("{login}auth disable"));
+    // A member refuses to show its hash until it has applied that change too.
     eventually("one state on all members", async || {
         let mut hashes = Vec::new();
         for member in all {
-            let hash = site.endpoint(member).expect(200, Method::GET, "/-/hash", "").await;
-            hashes.push(hash.json()["hash"].as_str().expect("a hash").to_owned());
+            let (_, _, hash) = site.endpoint(member).state().await?;
+            hashes.push(hash);
         }
         hashes.iter().all(|hash| *hash == hashes[0]).then_some(())
     })
