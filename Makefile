@@ -184,7 +184,7 @@ bench: build ## compare three nodes with three of etcd, RUNS=n times each (use P
 	etcd=$(ETCD_PROGRAM) && exec "$(COMPARE)" --metastore "$(BINARY)" --etcd "$$etcd" --rounds $(RUNS) \
 		$(if $(ONLY),--only "$(ONLY)") $(if $(SIZES),--sizes) $(if $(TLS),--tls) $(if $(USERS),--users) $(ARGS)
 
-scale: build ## hold SIZE=30GB of Kubernetes' data under load for MINUTES=30, beside etcd (use PROFILE=release; ETCD=latest)
+scale: build ## hold SIZE=30GB of Kubernetes' data under load for a warm-up and MINUTES=30, beside etcd (use PROFILE=release; ETCD=latest)
 	etcd=$(ETCD_PROGRAM) && exec "$(COMPARE)" --metastore "$(BINARY)" --etcd "$$etcd" --scale \
 		--size "$(SIZE)" --minutes $(MINUTES) $(ARGS)
 

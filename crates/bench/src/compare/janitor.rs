@@ -2,7 +2,9 @@
 //! ends the processes before they fill the disk.
 
 use std::{
-    env, fs, mem,
+    env, fs,
+    io::{self, Write as _},
+    mem,
     path::PathBuf,
     process, ptr,
     sync::{Mutex, MutexGuard, PoisonError},
@@ -111,6 +113,8 @@ pub fn start() -> Result<()> {
         });
         let owned = owned();
         owned.remove_all();
+        // After a hangup there is no terminal, and `eprintln!` would panic.
+        let _ = writeln!(io::stderr(), "Interrupted. The members and their data are removed.");
         process::exit(INTERRUPTED);
     });
     Ok(())

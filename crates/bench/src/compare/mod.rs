@@ -81,7 +81,7 @@ impl fmt::Display for Stop {
 #[derive(Debug, Parser)]
 #[command(
     version,
-    after_help = "Exit codes: 0 done, 1 failed, 77 cannot be run here, 130 interrupted."
+    after_help = "Exit codes: 0 done, 1 failed, 2 wrong options, 77 cannot be run here, 130 interrupted."
 )]
 pub struct Options {
     /// Path of the metastore program.

@@ -29,9 +29,9 @@ use super::{
     usage,
 };
 
-/// Number of periods of a run, and how many of them are its first and its last minutes.
-const PERIODS: u32 = 30;
-const PERIODS_AT_EACH_END: usize = 5;
+/// Number of periods in a compaction interval. The parts of a run that are compared each last one
+/// interval, so that each has one compaction.
+const PERIODS_PER_INTERVAL: usize = 5;
 
 /// Memory of each member, unless `--memory` is given.
 const MEMORY_BYTES: u64 = 2 << 30;
@@ -68,13 +68,13 @@ pub struct ScaleOptions {
     settle: bool,
 
     /// Duration of the run, after a warm-up of two compaction intervals. It is extended so that the
-    /// new member votes during all of the last sixth.
+    /// new member votes during all of the last interval.
     #[arg(long = "minutes", value_name = "N", default_value = "30", value_parser = parse_minutes)]
     duration: Duration,
 
-    /// Writes per second [default: as many as the members and the watches take]. A further sixth
-    /// of the run without this limit then shows how close it is to the highest rate.
-    #[arg(long, value_name = "N", value_parser = parse_count::<u64>)]
+    /// Writes per second [default: as many as the members and the watches take]. A further
+    /// compaction interval without this limit then shows how close it is to the highest rate.
+    #[arg(long, value_name = "N", value_parser = parse_rate)]
     rate: Option<u64>,
 
     /// Directory in which to keep the logs of the members.
@@ -86,6 +86,13 @@ fn parse_minutes(text: &str) -> std::result::Result<Duration, String> {
     let minutes = text.trim().parse::<f64>().ok().filter(|minutes| (0.01..=1e5).contains(minutes));
     let minutes = minutes.ok_or("write a number from 0.01 to 100000, such as 30 or 0.5")?;
     Ok(Duration::from_secs_f64(minutes * 60.0))
+}
+
+fn parse_rate(text: &str) -> std::result::Result<u64, String> {
+    match parse_count(text)? {
+        0 => Err("write a number from 1, or leave the option out for no limit".into()),
+        rate => Ok(rate),
+    }
 }
 
 impl ScaleOptions {
@@ -102,7 +109,7 @@ impl ScaleOptions {
             event_ttl: compact_interval,
             list_interval: compact_interval / 10,
             compact_interval,
-            report_interval: self.duration / PERIODS,
+            report_interval: compact_interval / PERIODS_PER_INTERVAL as u32,
             ..full
         }
     }
@@ -242,7 +249,7 @@ impl Proof<'_> {
         metastore_bench::compact(&endpoint, self.cluster.clients(), revision)
             .map_err(|error| Stop::failed("compact", &error))?;
         self.begun = Instant::now();
-        let period = self.scale.duration / PERIODS;
+        let period = self.scale.shape().report_interval;
         loop {
             let written = self.cluster.io("wchar")?;
             self.wait_until(self.begun.elapsed() + period, &|| false)?;
@@ -286,7 +293,7 @@ impl Proof<'_> {
                             load.lift_rate();
                             unpaced_periods = Some(Vec::new());
                         }
-                        Some(unpaced) if unpaced.len() == PERIODS_AT_EACH_END => load.finish(),
+                        Some(unpaced) if unpaced.len() == PERIODS_PER_INTERVAL => load.finish(),
                         _ => {}
                     }
                 })
@@ -301,7 +308,10 @@ impl Proof<'_> {
         let elections = self.term - self.first_term;
         self.record("whole run", "elections", elections as f64);
         self.record_periods(&periods);
-        self.record_part("afterwards, without --rate", &unpaced_periods.unwrap_or_default());
+        // A further period holds only the wait for the last events, and would lower the rate.
+        let mut unpaced_periods = unpaced_periods.unwrap_or_default();
+        unpaced_periods.truncate(PERIODS_PER_INTERVAL);
+        self.record_part("afterwards, without --rate", &unpaced_periods);
         self.record_size("end of the run");
         // A wrong answer ends the load, and the supervision then only knows that it has ended.
         loaded.map_err(|_| Stop::Failed("the load panicked".into()))??;
@@ -334,7 +344,7 @@ impl Proof<'_> {
         self.wait_for_voter("new member", replaced, has_ended)?;
 
         // The last minutes are compared with the first, so they must not include the catch-up.
-        let last_minutes = duration / PERIODS * PERIODS_AT_EACH_END as u32;
+        let last_minutes = self.scale.shape().compact_interval;
         self.wait_until((warm_up + duration).max(self.begun.elapsed() + last_minutes), has_ended)?;
         end();
         while !has_ended() {
@@ -389,7 +399,7 @@ impl Proof<'_> {
 
     /// Sleeps for a fraction of a period, and looks at the cluster.
     fn pause(&mut self) -> Result<()> {
-        thread::sleep((self.scale.duration / PERIODS / 2).min(Duration::from_secs(1)));
+        thread::sleep((self.scale.shape().report_interval / 2).min(Duration::from_secs(1)));
         self.look()
     }
 
@@ -425,13 +435,9 @@ impl Proof<'_> {
         ] {
             self.record("whole run", unit, value);
         }
-        // A period ends a moment after it is due, so its middle says to which part it belongs.
-        let in_warm_up = |period: &Activity| period.end - period.length / 2 < self.scale.warm_up();
-        let (warm_up, steady) = periods.split_at(periods.partition_point(in_warm_up));
-        let count = PERIODS_AT_EACH_END.min(steady.len());
-        self.record_part("warm-up", warm_up);
-        self.record_part("first minutes", &steady[..count]);
-        self.record_part("last minutes", &steady[steady.len() - count..]);
+        for (name, part) in parts(periods, self.scale.warm_up()) {
+            self.record_part(name, part);
+        }
         self.table.note(format!(
             "The rate of {} is that of {} nodes, each of which renews its lease every 10 s.",
             self.store.name(),
@@ -462,6 +468,19 @@ impl Proof<'_> {
     }
 }
 
+/// Returns the parts of a run that are reported. They never overlap, even if the run ended early.
+fn parts(periods: &[Activity], warm_up: Duration) -> [(&'static str, &[Activity]); 3] {
+    // A period ends a moment after it is due, so its middle says to which part it belongs.
+    let in_warm_up = |period: &Activity| period.end - period.length / 2 < warm_up;
+    let (warm_up, steady) = periods.split_at(periods.partition_point(in_warm_up));
+    let count = PERIODS_PER_INTERVAL.min(steady.len() / 2);
+    [
+        ("warm-up", warm_up),
+        ("first minutes", &steady[..count]),
+        ("last minutes", &steady[steady.len() - count..]),
+    ]
+}
+
 fn sum(periods: &[Activity]) -> Activity {
     let mut sum = Activity::default();
     periods.iter().for_each(|period| sum.extend(period));
@@ -475,4 +494,57 @@ fn failed_requests(summary: &Summary) -> f64 {
 
 fn gb(bytes: u64) -> f64 {
     bytes as f64 / 1e9
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser as _;
+
+    use super::*;
+
+    fn parse(arguments: [&str; 2]) -> std::result::Result<ScaleOptions, clap::Error> {
+        let common = ["compare", "--metastore", "metastore", "--scale"];
+        Ok(Options::try_parse_from(common.into_iter().chain(arguments))?.scale_options)
+    }
+
+    /// Returns the seconds at which the periods of each part end, in a run with `count` periods.
+    fn ends_of_parts(minutes: &str, count: u32) -> [Vec<u64>; 3] {
+        let scale = parse(["--minutes", minutes]).expect("valid options");
+        let period = |number: u32| {
+            let mut period = Activity::default();
+            period.length = scale.shape().report_interval;
+            period.end = period.length * number + Duration::from_millis(50);
+            period
+        };
+        let periods: Vec<_> = (1..=count).map(period).collect();
+        let ends = |part: &[Activity]| part.iter().map(|period| period.end.as_secs()).collect();
+        parts(&periods, scale.warm_up()).map(|(_, part)| ends(part))
+    }
+
+    #[test]
+    fn the_first_minutes_are_the_compaction_interval_after_the_warm_up() {
+        let [_, first, last] = ends_of_parts("1", 40);
+        assert_eq!(first, [22, 24, 26, 28, 30]);
+        assert_eq!(last, [72, 74, 76, 78, 80]);
+        for minutes in ["30", "240", "600"] {
+            let [warm_up, first, _] = ends_of_parts(minutes, 40);
+            assert_eq!(warm_up.last(), Some(&600), "{minutes}");
+            assert_eq!(first, [660, 720, 780, 840, 900], "{minutes}");
+        }
+    }
+
+    #[test]
+    fn the_parts_of_a_run_that_ends_early_do_not_overlap() {
+        let [_, first, last] = ends_of_parts("30", 13);
+        assert_eq!(first, [660]);
+        assert_eq!(last, [780]);
+        assert_eq!(ends_of_parts("30", 2), [vec![60, 120], vec![], vec![]]);
+    }
+
+    #[test]
+    fn a_rate_of_zero_is_refused_before_a_member_starts() {
+        let error = parse(["--rate", "0"]).expect_err("no writes");
+        assert!(error.to_string().contains("a number from 1"), "{error}");
+        assert_eq!(parse(["--rate", "2k"]).expect("a count").rate, Some(2_000));
+    }
 }
