@@ -11,6 +11,7 @@ mod cert;
 mod client;
 mod ctl;
 mod etcd;
+mod follow;
 mod manual;
 mod membership;
 mod playground;
@@ -47,6 +48,7 @@ pub use cert::{CaArgs, CertCommand, ClientCertArgs, MemberArgs, OutputArgs};
 pub use client::{ClientArgs, Secret};
 pub use ctl::ClientCommand;
 pub use etcd::EtcdArgs;
+pub use follow::FollowArgs;
 pub use manual::{CompletionsArgs, ManArgs};
 pub use membership::MembershipArgs;
 pub use playground::PlaygroundArgs;
@@ -326,6 +328,10 @@ pub struct Args {
     #[command(flatten)]
     pub membership: MembershipArgs,
 
+    /// Options of a standby.
+    #[command(flatten)]
+    pub follow: FollowArgs,
+
     /// Options of the peer listener.
     #[command(flatten)]
     pub addresses: AddressArgs,
@@ -379,6 +385,7 @@ impl Args {
             join: self.join,
             force_new_cluster: false,
             healing: None,
+            follow: self.follow.into_config()?,
             leader_priority: DEFAULT_PRIORITY,
             etcd_member: None,
             host,

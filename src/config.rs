@@ -5,6 +5,7 @@
 
 mod addresses;
 mod etcd_member;
+mod follow;
 mod healing;
 mod listeners;
 mod memory;
@@ -21,6 +22,7 @@ use crate::error::Fatal;
 
 pub use addresses::Addresses;
 pub use etcd_member::{EtcdMember, derive_cluster_id, derive_member_id, member_urls};
+pub use follow::Follow;
 pub use healing::{DEFAULT_REPLACEMENT_LIMIT, Healing};
 pub use listeners::{ClientRules, ListenAddress, Listener, Purpose, Security};
 pub use memory::{MIN_MEMORY_BYTES, Memory, Shares};
@@ -101,6 +103,8 @@ pub struct Config {
     pub force_new_cluster: bool,
     /// Present if this member heals itself, and admits others that do.
     pub healing: Option<Healing>,
+    /// Present if the cluster is to be a standby of another one.
+    pub follow: Option<Follow>,
     /// The lead moves to members with a higher number.
     pub leader_priority: u16,
     /// Name and further settings of a member that was started with etcd's command line.

@@ -30,7 +30,7 @@
 //! the first. `tests/tidy.rs` enforces this.
 //!
 //! ```text
-//! error, config, proto <- storage | net <- machine | raftlog <- replica | lifecycle | watch | lease | check <- transport <- node <- api <- run | snapshot | cert | playground <- cli, main
+//! error, config, proto <- storage | net <- machine | raftlog <- replica | lifecycle | watch | lease | check | standby <- transport <- node <- api <- run | snapshot | cert | playground <- cli, main
 //! ```
 //!
 //! | module | job |
@@ -48,6 +48,7 @@
 //! | [`watch`] | matches changes with watches, and feeds slow ones from the history |
 //! | [`lease`] | the leader's clock for all leases |
 //! | [`check`] | consistency check: compares the state hashes of the members |
+//! | [`standby`] | follows another cluster, compares the hashes, and runs a promotion |
 //! | [`net`] | listening, connections and TLS, for the client port and the peer port |
 //! | [`transport`] | streams, calls and snapshots between members |
 //! | [`node`] | threads, start and stop; [`Handle`](node::Handle) is the interface for the API |
@@ -136,6 +137,14 @@
 //! member. The alarm goes through the log like a write. From then on the member answers no client
 //! and does not lead. Its threads continue, but [`Handle`](node::Handle) gives its state to nobody.
 //!
+//! # How a standby follows its source
+//!
+//! With `--follow`, the leader watches all keys of another cluster through etcd's API, and proposes
+//! each revision as a command that names the revision before it. A copy, or a revision that is too
+//! large for one entry, is staged in parts and then shown at once. The replicated state is
+//! read-only meanwhile, so nothing else makes a revision. [`standby`] explains why a promotion loses
+//! nothing.
+//!
 //! # Why a failed write gets 503 or 504
 //!
 //! 503 means "not applied" and guarantees that a retry is safe. It is given only if the command was
@@ -162,7 +171,7 @@ pub mod storage;
 pub mod transport;
 pub mod version;
 
-pub use metastore_core::{check, lease, machine, mutants, raftlog, replica, watch};
+pub use metastore_core::{check, lease, machine, mutants, raftlog, replica, standby, watch};
 
 #[doc(hidden)]
 pub use transport::fuzzing;

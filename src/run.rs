@@ -29,6 +29,7 @@ use crate::{
 
 pub use restart::restart_if_asked;
 pub use root_password::RootPassword;
+pub(crate) use root_password::read_password;
 
 use listeners::Listeners;
 use signals::{Signals, Stop};

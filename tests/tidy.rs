@@ -15,7 +15,7 @@ const LAYERS: &[&[&str]] = &[
     &["error", "config", "proto", "metrics", "logging", "mutants", "version", "processor"],
     &["storage", "net"],
     &["machine", "raftlog"],
-    &["replica", "lifecycle", "watch", "lease", "check"],
+    &["replica", "lifecycle", "watch", "lease", "check", "standby"],
     &["transport"],
     &["node"],
     &["api"],

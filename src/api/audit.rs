@@ -1,4 +1,4 @@
-//! Logs who has changed users, roles, members or alarms, and from where.
+//! Logs who has changed users, roles, members, alarms or the role of the cluster, and from where.
 
 use slog::{Logger, info};
 
@@ -6,7 +6,10 @@ use super::auth::Requester;
 use crate::{
     error::Rejected,
     net::identity::Origin,
-    proto::{Outcome, SetAlarm, change_auth::Change, command::Op, outcome::Result as Is},
+    proto::{
+        Outcome, SetAlarm, change_auth::Change, command::Op, outcome::Result as Is,
+        set_role::Request,
+    },
 };
 
 /// Maximum length of a name or a key in the log, in bytes.
@@ -69,8 +72,24 @@ fn describe(op: &Op) -> Option<String> {
             let action = if *active { "raise" } else { "disarm" };
             format!("alarm {action} {} {member:x}", set.alarm().as_str_name())
         }
+        Op::SetRole(change) => describe_role(change.request.as_ref()?),
         _ => return None,
     })
+}
+
+fn describe_role(request: &Request) -> String {
+    match request {
+        Request::Freeze(true) => "freeze".to_owned(),
+        Request::Freeze(false) => "unfreeze".to_owned(),
+        Request::ForceUnfreeze(_) => "unfreeze --force".to_owned(),
+        Request::RaiseFence(fence) => format!("fence raise {:x}", fence.id),
+        Request::LiftFence(fence) => format!("fence lift {fence:x}"),
+        Request::HandOver(successor) => format!("hand over to {}", quoted(&successor.urls)),
+        Request::Promote(true) => "promote".to_owned(),
+        Request::Promote(false) => "promote --abort".to_owned(),
+        Request::SourceStopped(_) => "promote --source-stopped".to_owned(),
+        Request::ForcePromote(skipped) => format!("promote --force --bump-revision {skipped}"),
+    }
 }
 
 fn describe_auth(change: &Change) -> String {

@@ -25,6 +25,10 @@ pub struct PlaygroundArgs {
     /// Directory that keeps data and logs for the next start [default: a temporary one].
     #[arg(long, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
+
+    /// Start the etcd on the PATH too, and the cluster as its standby. The command `move` takes over.
+    #[arg(long, conflicts_with = "data_dir")]
+    pub from_etcd: bool,
 }
 
 impl PlaygroundArgs {
@@ -35,6 +39,9 @@ impl PlaygroundArgs {
     pub fn run(self) -> Result<(), Fatal> {
         if let Some(dir) = &self.data_dir {
             check_path("--data-dir", dir)?;
+        }
+        if self.from_etcd {
+            return playground::run_from_etcd(self.members, self.port);
         }
         playground::run(self.members, self.port, self.data_dir.as_deref())
     }

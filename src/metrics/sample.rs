@@ -5,7 +5,7 @@ use std::sync::Arc;
 use prometheus_client::{metrics::gauge::ConstGauge, registry::Metric};
 
 use super::{
-    DatabaseSample, MetricSet, NodeStatus, PeerTraffic,
+    DatabaseSample, MetricSet, NodeStatus, PeerTraffic, replication,
     sheet::{Labels, Sheet},
 };
 
@@ -72,6 +72,8 @@ impl Sample {
             vec![("member", member.to_string()), ("alarm", kind.to_ascii_lowercase())]
         });
         sheet.series("metastore_alarm", "1 while this alarm of this member is raised", alarms);
+
+        replication::write(self.node.replication.as_ref(), sheet);
 
         let peer = |id: u64| vec![("peer", id.to_string())];
         let sent = self.by_peer(peer, |it| it.sent_bytes.clone());

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use serde::{Serialize, Serializer};
 
+use super::ReplicationStatus;
+
 /// Status of a node and its view of the cluster. The names of the fields are part of the HTTP API.
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct NodeStatus {
@@ -38,6 +40,9 @@ pub struct NodeStatus {
     /// Reason why this member takes no part in its cluster, with a remedy.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub doubt: Option<String>,
+    /// Role of the cluster, unless it is a primary that was never a standby.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub replication: Option<ReplicationStatus>,
     /// Time since the process started.
     #[serde(rename = "uptime_s", serialize_with = "whole_seconds")]
     pub uptime: Duration,

@@ -23,6 +23,7 @@ use super::{
     data_dir::MadeSnapshot,
     handle::Databases,
     lease::feed::LeaseFeed,
+    read_only::Publisher,
     snapshot_thread::Made,
     waiters::Waiters,
     watch::feed::WatchFeed,
@@ -101,6 +102,7 @@ pub(super) struct ApplyThread {
     pub leases: LeaseFeed,
     pub watch_feed: WatchFeed,
     pub alarms: watch::Sender<Arc<Alarms>>,
+    pub replication: Publisher,
     /// Whether all compacted data can be deleted from the disk.
     pub relocated: watch::Sender<bool>,
     pub marks: Marks,
@@ -216,6 +218,7 @@ impl ApplyThread {
         if auth_revision != former_auth_revision || batch.members.is_some() {
             self.parts.handle.publish_users(&self.machine);
         }
+        self.replication.publish(&self.machine);
         self.report_relocation();
         self.leases.applied(batch.position.index, &batch.changes.leases);
         // Before anyone learns that the batch is applied.
@@ -321,6 +324,7 @@ impl ApplyThread {
         *self.newest.lock() = Offer { index: position.index, snapshot: None };
         self.directory.set(Arc::clone(&members));
         self.alarms.send_replace(Arc::clone(&alarms));
+        self.replication.publish(&self.machine);
         slog::info!(self.parts.logger, "installed the snapshot of index {}", position.index);
         self.applied.raise(position.index);
         let protocol = self.machine.protocol();

@@ -311,6 +311,7 @@ fn to_response(answer: Answer) -> forward_response::Result {
             // Sent as a conflict with a recognizable text, so that older members understand it too.
             Rejected::Unhealthy(_) => Response::Conflict(rejected.to_string()),
             Rejected::MemberNotFound(id) => Response::MemberNotFound(id),
+            Rejected::ReadOnly(why) => Response::ReadOnly(why),
             Rejected::Corrupt(_) => Response::NotApplied(rejected.to_string()),
         },
     }
@@ -329,6 +330,7 @@ fn to_answer(response: ForwardResponse) -> Answer {
             Some(why) => Rejected::Unhealthy(why.to_owned()),
             None => Rejected::Conflict(why),
         },
+        Some(Response::ReadOnly(why)) => Rejected::ReadOnly(why),
         Some(Response::MemberNotFound(id)) => Rejected::MemberNotFound(id),
         Some(Response::Lease(_)) | None => {
             Rejected::Unknown("the leader's response is invalid".to_owned())

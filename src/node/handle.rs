@@ -16,7 +16,8 @@ use tokio::{
 
 use super::{
     applied::Applied, closing::StreamShutdown, corruption::CorruptionMark, forwarding::Start,
-    lease::pump::KeeperQuery, tokens::Tokens, waiters::Waiters, watch::control::WatchStreams,
+    lease::pump::KeeperQuery, read_only::ReplicationWatch, standby::SourceClock, tokens::Tokens,
+    waiters::Waiters, watch::control::WatchStreams,
 };
 use crate::{
     check::Report,
@@ -24,14 +25,17 @@ use crate::{
     error::{Fatal, Rejected},
     machine::{self, SharedAuth, View, command},
     metrics::{LeaderWait, NodeStatus, PeerStatus},
-    proto::{Caller, Command, Identity, Members, Outcome, RequestId, command::Op, forward_request},
+    proto::{
+        Caller, Command, Identity, Members, Outcome, Refused, RequestId, command::Op,
+        forward_request, outcome::Result as Is,
+    },
     replica::{self, Answer, Event, Role},
     storage::{
         Engine as _,
         rocks::{RocksEngine, RocksMetrics},
     },
     transport::{Directory, Forwarder, Inbox, PeerClient},
-    version::{PROTOCOL, REVISION},
+    version::{AUTH, PROTOCOL, REVISION},
     watch::CLIENT_GRACE,
 };
 
@@ -49,6 +53,8 @@ pub(super) struct NodeState {
     pub started: StdInstant,
     /// Whether the node was started to join an existing cluster.
     pub joins: bool,
+    /// Whether the node was started with a source to follow.
+    pub follows: bool,
     pub phase: watch::Sender<Phase>,
     /// Users and roles of the present state; `None` before the first.
     pub users: watch::Sender<Option<Arc<SharedAuth>>>,
@@ -101,6 +107,8 @@ pub(super) struct Running {
     pub relocated: watch::Receiver<bool>,
     pub watching: WatchStreams,
     pub corruption_mark: CorruptionMark,
+    pub replication: ReplicationWatch,
+    pub source_clock: SourceClock,
     /// Sends the members' state hashes to the consistency check.
     pub reports: mpsc::Sender<Report>,
 }
@@ -138,15 +146,22 @@ impl Handle {
     /// As [`submit`](Self::submit).
     pub async fn submit_for(&self, caller: Option<Caller>, op: Op) -> Result<Outcome, Rejected> {
         // While authentication is enabled, every member supports the protocol that introduced it.
-        let is_known = caller.is_some();
+        let known_to_all = if caller.is_some() { AUTH } else { PROTOCOL.oldest() };
         let command = Command { id: None, op: Some(op), caller };
         let is_of_clients = command.op.as_ref().is_some_and(command::is_of_clients);
         if is_of_clients {
             self.check_sound()?;
         }
         let deadline = self.deadline();
+        if is_of_clients
+            && command.op.as_ref().is_some_and(command::is_write)
+            && self.seems_read_only()
+        {
+            // Boxed, so that it does not enlarge the future of every write.
+            Box::pin(self.check_writable(deadline)).await?;
+        }
         // The replica decides about commands that only newer protocol versions understand.
-        let start = match is_known || command::version_of(&command) <= PROTOCOL.oldest() {
+        let start = match command::version_of(&command) <= known_to_all {
             true => Start::WithLeader,
             false => Start::Here,
         };
@@ -159,6 +174,9 @@ impl Handle {
         // here.
         if is_of_clients && !mutant!(AnswerBeforeApplied) {
             self.applied_here(outcome.index, deadline).await?;
+        }
+        if outcome.result == Some(Is::Refused(Refused::ReadOnly.into())) {
+            return Err(self.refused_as_read_only());
         }
         Ok(outcome)
     }
@@ -185,12 +203,19 @@ impl Handle {
     }
 
     /// Like [`read`](Self::read), for a view from which only keys are read. It need not wait for a
-    /// long entry that no member has finished.
+    /// long entry that no member has finished. On a standby it also shows everything that the source
+    /// has acknowledged.
     ///
     /// # Errors
     /// As [`read`](Self::read).
     pub async fn read_keys(&self) -> Result<View<RocksEngine>, Rejected> {
-        self.read_until(self.deadline(), Event::ReadKeys).await
+        let deadline = self.deadline();
+        let view = self.read_until(deadline, Event::ReadKeys).await?;
+        if !self.seems_read_only() {
+            return Ok(view);
+        }
+        // Boxed, so that it does not enlarge the future of every read.
+        Box::pin(self.read_as_primary(deadline)).await
     }
 
     /// Returns this member's own view for a serializable read. It may be stale, but it shows all
@@ -207,6 +232,7 @@ impl Handle {
                 Rejected::NotApplied("this member is replaying its log; retry".to_owned())
             })?;
         }
+        self.check_copied(&running)?;
         self.view()
     }
 
@@ -298,6 +324,7 @@ impl Handle {
             revision: self.report(databases.view.revision()).unwrap_or_default(),
             learner,
             doubt: running.inbox.suspension(),
+            replication: self.replication_status(&running),
             db_size_bytes: databases.raft.size_bytes() + databases.state.size_bytes(),
             pending_proposals: status.pending_proposals as u64,
             peers: status

@@ -18,6 +18,8 @@
 //! | `applied` | applied index, and requests that wait until it reaches an entry |
 //! | `role` | role, term and leader, cheap to read |
 //! | `corruption` | stops serving while the CORRUPT alarm names this member |
+//! | `read_only` | refuses what a frozen cluster or a standby must not serve |
+//! | `standby` | runs the tasks of a standby, and connects them to its source |
 //! | `overview` | collects the members' reports about themselves |
 //! | `service` | answers the calls of peers |
 //! | `admission` | admits members that heal themselves |
@@ -49,11 +51,13 @@ mod member_dir;
 mod overview;
 mod poller;
 mod raft_task;
+mod read_only;
 pub mod replacement;
 mod role;
 mod running;
 mod service;
 mod snapshot_thread;
+mod standby;
 mod start;
 mod tokens;
 mod upkeep;
@@ -196,6 +200,7 @@ impl Node {
                 election_timeout: config.election_timeout,
                 started: Instant::now(),
                 joins: config.join,
+                follows: config.follow.is_some(),
                 phase: observed::Sender::new(forming),
                 users: observed::Sender::new(None),
                 closing: StreamShutdown::default(),

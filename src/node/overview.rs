@@ -12,7 +12,7 @@ use super::handle::{Handle, Phase, Running, not_running};
 use crate::{
     error::Rejected,
     machine,
-    metrics::{CertificateExpiry, Metrics},
+    metrics::{CertificateExpiry, Metrics, ReplicationStatus},
     proto::{Member, etcdserverpb::AlarmType},
     transport::CallError,
 };
@@ -30,6 +30,9 @@ pub struct Overview {
     leader_id: u64,
     /// Whether a majority of the voters has answered.
     majority: bool,
+    /// Role of the cluster, as the collecting member knows it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    replication: Option<ReplicationStatus>,
     members: Vec<MemberOverview>,
 }
 
@@ -118,7 +121,8 @@ impl Handle {
             voters().filter(|it| matches!(it.state, MemberState::Up { .. } | MemberState::Older));
         let majority = 2 * answered.count() > voters().count();
         let cluster_id = running.identity.cluster_id;
-        Ok(Overview { cluster_id, id: self.shared.id, leader_id, majority, members })
+        let replication = self.replication_status(running);
+        Ok(Overview { cluster_id, id: self.shared.id, leader_id, majority, replication, members })
     }
 
     async fn describe(

@@ -21,7 +21,9 @@ use super::{
     lease::{feed::LeaseFeed, pump::KeeperQuery},
     log_thread::LogThread,
     raft_task::{RaftTask, SnapshotSender},
+    read_only::ReplicationWatch,
     snapshot_thread::SnapshotThread,
+    standby::{self, SourceClock},
     start::{disk::Opened, passwords::propose_own_hashes},
     waiters::Waiters,
     watch::{control::WatchStreams, feed::WatchFeed, pump::ticks_of},
@@ -35,7 +37,7 @@ use crate::{
     raftlog::{LogWriter, Persist, RaftLog, Recovered, Watermark},
     replica::{Options, Replica},
     storage::{Engine as _, rocks::RocksEngine},
-    transport::{self, Directory, Inbox, Outboxes},
+    transport::{self, Directory, Inbox, Outboxes, inbox::Mailbox},
     watch::Options as WatchOptions,
 };
 
@@ -59,7 +61,9 @@ impl Parts {
         let log_thread = self.log_thread(&recovered, persist_tasks, &inbox)?;
         let replica = self.replica(&recovered, &machine, nonce)?;
         let (alarms, corruption_mark) = CorruptionMark::new(self.config.id, machine.alarms());
-        let (watch_feed, watching) = self.watching(&machine, &databases, &corruption_mark)?;
+        let (published, replication) = ReplicationWatch::new(&machine, &leases);
+        let (watch_feed, watching) =
+            self.watching(&machine, &databases, &corruption_mark, &replication)?;
         let waiters = Waiters::new(self.config.id, nonce, self.config.shares().answers / 2);
         let check = self.check_wiring(&databases);
         let apply_thread = ApplyThread {
@@ -71,31 +75,16 @@ impl Parts {
             databases: Arc::clone(&databases),
             applied: Arc::clone(&applied),
             waiters: waiters.clone(),
-            newest: Arc::clone(&newest),
+            newest,
             leases: leases.clone(),
             watch_feed,
             alarms,
+            replication: published,
             relocated: watch::Sender::new(true),
             marks: check.marks,
         };
         let (wanted, snapshot_thread) = self.snapshot_thread(&databases, &apply);
-        let raft_task = RaftTask {
-            role: watch::Sender::new(replica.status().role),
-            status: watch::Sender::new(Arc::new(replica.status())),
-            replica,
-            mailbox,
-            tick: self.config.heartbeat_interval,
-            stop: self.stop.clone(),
-            persist,
-            apply,
-            directory: directory.clone(),
-            outboxes: self.outboxes(&directory, &inbox),
-            snapshots: self.snapshot_sender(&directory, &inbox, newest, wanted),
-            waiters: waiters.clone(),
-            leases: leases.clone(),
-            metrics: self.metrics.clone(),
-            removed: self.on_removed(),
-        };
+        let raft_task = self.raft_task(replica, mailbox, (persist, apply), &apply_thread, wanted);
         let running = Running {
             identity,
             inbox,
@@ -111,10 +100,41 @@ impl Parts {
             relocated: apply_thread.relocated.subscribe(),
             watching,
             corruption_mark,
+            replication,
+            source_clock: SourceClock::new(),
             reports: check.reports,
         };
         let threads = (log_thread, apply_thread, snapshot_thread, raft_task, check.thread);
         self.start_all(threads, running, leases, lease_questions, check.checking)
+    }
+
+    /// Returns the raft task, which shares the queues and tables of the apply thread.
+    fn raft_task(
+        &self,
+        replica: Replica<RocksEngine>,
+        mailbox: Mailbox,
+        (persist, apply): (mpsc::Sender<Persist>, mpsc::Sender<ApplyTask>),
+        apply_thread: &ApplyThread,
+        wanted: mpsc::Sender<()>,
+    ) -> RaftTask {
+        let ApplyThread { directory, inbox, newest, waiters, leases, .. } = apply_thread;
+        RaftTask {
+            role: watch::Sender::new(replica.status().role),
+            status: watch::Sender::new(Arc::new(replica.status())),
+            replica,
+            mailbox,
+            tick: self.config.heartbeat_interval,
+            stop: self.stop.clone(),
+            persist,
+            apply,
+            directory: directory.clone(),
+            outboxes: self.outboxes(directory, inbox),
+            snapshots: self.snapshot_sender(directory, inbox, Arc::clone(newest), wanted),
+            waiters: waiters.clone(),
+            leases: leases.clone(),
+            metrics: self.metrics.clone(),
+            removed: self.on_removed(),
+        }
     }
 
     /// Returns the directory of the peers, with everything that a stream presents when it opens.
@@ -149,6 +169,16 @@ impl Parts {
         self.start_lease_keeper(Arc::clone(&running), leases, lease_questions);
         self.start_checking(Arc::clone(&running), checking);
         self.start_addresses(Arc::clone(&running));
+        if let Some(follow) = self.config.follow.clone() {
+            let thread = standby::Thread {
+                follow,
+                handle: self.handle.clone(),
+                running: Arc::clone(&running),
+                cancel: self.cancel.clone(),
+                logger: self.logger.clone(),
+            };
+            self.spawn("standby", move || thread.run())?;
+        }
         self.start_upkeep(running);
         Ok(())
     }
@@ -242,6 +272,7 @@ impl Parts {
         machine: &StateMachine<RocksEngine>,
         databases: &Arc<RwLock<Databases>>,
         corruption_mark: &CorruptionMark,
+        replication: &ReplicationWatch,
     ) -> Result<(WatchFeed, WatchStreams), Fatal> {
         let shares = self.config.shares();
         let feed = WatchFeed::new(machine.revision(), machine.view().compacted()?);
@@ -263,6 +294,7 @@ impl Parts {
             feed.clone(),
             view,
             corruption_mark.clone(),
+            replication.clone(),
             metrics,
             cancel,
         );

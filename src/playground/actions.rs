@@ -22,6 +22,7 @@ pub async fn perform(
         Action::Restart => observe(cluster, load, id, restart).await?,
         Action::Add => observe(cluster, load, id, add).await?,
         Action::Lead => observe(cluster, load, id, lead).await?,
+        Action::Move => observe(cluster, load, id, async |it, _| take_over(it, load).await).await?,
         Action::Write => {
             if load.toggle() {
                 load.await_write(cluster.has_majority()).await;
@@ -168,5 +169,17 @@ async fn lead(cluster: &mut Cluster, id: Option<u16>) -> Result<(), Fatal> {
         Fatal::new(format!("member {id} did not take the lead: {cause}"), "see `status`")
     })?;
     say!("moved the lead to member {id}");
+    Ok(())
+}
+
+async fn take_over(cluster: &mut Cluster, load: &Load) -> Result<(), Fatal> {
+    let urls = cluster.urls();
+    let Some(etcd) = &mut cluster.etcd else {
+        let remedy = "start the playground with --from-etcd";
+        return Err(Fatal::new("the cluster follows no etcd", remedy));
+    };
+    etcd.hand_over_to(&urls).await?;
+    cluster.etcd = None;
+    load.set_etcd(None);
     Ok(())
 }

@@ -13,6 +13,7 @@ use tokio::time::sleep;
 
 use super::{
     MAX_MEMBERS, PATIENCE, POLL,
+    etcd::Etcd,
     http::Http,
     layout::Layout,
     member::Member,
@@ -35,6 +36,8 @@ pub struct Cluster {
     pub dir: PathBuf,
     pub http: Http,
     pub members: BTreeMap<u16, Member>,
+    /// The etcd that the cluster follows, until the move.
+    pub etcd: Option<Etcd>,
     layout: Layout,
     cuts: Cuts,
     /// Path of this program, looked up once: after a rebuild the system reports a deleted file.
@@ -52,7 +55,15 @@ impl Cluster {
         layout.save(dir)?;
         let http = Http::new().map_err(refused("create an HTTP client"))?;
         let program = std::env::current_exe().map_err(refused("find this program"))?;
-        Ok(Self { dir: dir.to_owned(), http, members, layout, cuts: Cuts::default(), program })
+        Ok(Self {
+            dir: dir.to_owned(),
+            http,
+            members,
+            etcd: None,
+            layout,
+            cuts: Cuts::default(),
+            program,
+        })
     }
 
     /// Starts all members, and waits until each is ready or has ended. Fails without a majority.
@@ -84,6 +95,7 @@ impl Cluster {
         let memory = Memory::derived().bytes() / self.members.len().max(1) as u64;
         command.arg(format!("--memory={}", memory.max(MIN_MEMORY_BYTES)));
         command.args((id > self.layout.founders).then_some("--join"));
+        command.args(self.etcd.iter().flat_map(|etcd| ["--follow", &etcd.url]));
         // People erase a member more often here than any disk fails.
         command.args(["--auto-replace", "--auto-replace-limit=1000"]);
         let port = free_port().map_err(refused("find a free port"))?;

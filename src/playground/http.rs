@@ -2,9 +2,10 @@
 
 use std::{fmt, time::Duration};
 
+use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use reqwest::{Client, RequestBuilder, StatusCode};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 /// Time after which a member counts as silent, and a client turns to the next one.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -52,6 +53,13 @@ impl Http {
         send(self.0.put(url).body(value).timeout(SHORT_TIMEOUT)).await
     }
 
+    /// Writes a key through etcd's JSON gateway.
+    pub async fn put_at_etcd(&self, url: &str, key: &str, value: &str) -> Result<Bytes, Failure> {
+        let body = json!({ "key": STANDARD.encode(key), "value": STANDARD.encode(value) });
+        send(self.0.post(format!("{url}/v3/kv/put")).body(body.to_string()).timeout(SHORT_TIMEOUT))
+            .await
+    }
+
     pub async fn post(&self, url: String, body: String) -> Result<Bytes, Failure> {
         send(self.0.post(url).body(body)).await
     }
@@ -72,7 +80,8 @@ async fn send(request: RequestBuilder) -> Result<Bytes, Failure> {
     }
     let body: Value = serde_json::from_slice(&body).unwrap_or_default();
     let message = body["error"]["message"].as_str().unwrap_or(status.as_str()).to_owned();
-    let is_unknown =
-        matches!(status, StatusCode::GATEWAY_TIMEOUT | StatusCode::INTERNAL_SERVER_ERROR);
+    // A fenced etcd refuses with status 500.
+    let is_unknown = body["message"] != "etcdserver: corrupt cluster"
+        && matches!(status, StatusCode::GATEWAY_TIMEOUT | StatusCode::INTERNAL_SERVER_ERROR);
     Err(Failure { is_unknown, needs_user: status == StatusCode::UNAUTHORIZED, message })
 }

@@ -35,13 +35,14 @@ pub enum Action {
     Restart,
     Add,
     Lead,
+    Move,
     Status,
     Help,
     Quit,
 }
 
 /// Actions with their names and descriptions. The first letter of a name is its key.
-const ACTIONS: [(Action, &str, &str); 11] = [
+const ACTIONS: [(Action, &str, &str); 12] = [
     (Action::Write, "write", "turn a steady load on or off"),
     (Action::Kill, "kill", "kill the leader"),
     (Action::Freeze, "freeze", "freeze the leader, or thaw a frozen member"),
@@ -50,6 +51,7 @@ const ACTIONS: [(Action, &str, &str); 11] = [
     (Action::Restart, "restart", "restart the members that do not run, or else the leader"),
     (Action::Add, "add", "add a member"),
     (Action::Lead, "lead", "move the lead to the next member"),
+    (Action::Move, "move", "take over from etcd, if started with --from-etcd"),
     (Action::Status, "status", "show the members"),
     (Action::Help, "help", "show this list"),
     (Action::Quit, "quit", "count the writes and end, as Ctrl-C does"),
@@ -68,7 +70,10 @@ fn parse(line: &str) -> Option<Parsed> {
     };
     let found = ACTIONS.iter().find(|(_, name, _)| word == *name || word == &name[..1]);
     let Some(&(action, name, _)) = found else { return mistake("`h` lists the commands") };
-    let is_bare = matches!(action, Action::Write | Action::Status | Action::Help | Action::Quit);
+    let is_bare = matches!(
+        action,
+        Action::Write | Action::Move | Action::Status | Action::Help | Action::Quit
+    );
     match (words.next().map(|id| id.trim_start_matches("store").parse()), words.next()) {
         (None, _) => Some(Ok((action, None))),
         _ if is_bare => mistake(&format!("`{name}` takes no argument")),

@@ -40,6 +40,8 @@ struct Observation {
 #[derive(Default)]
 struct State {
     urls: Vec<String>,
+    /// Client URL of the etcd that takes the writes until the move.
+    etcd: Option<String>,
     is_steady: bool,
     observation: Option<Observation>,
     /// Number of the last write that has begun. No write is repeated.
@@ -93,6 +95,10 @@ impl Load {
 
     pub fn set_urls(&self, urls: Vec<String>) {
         self.state.lock().urls = urls;
+    }
+
+    pub fn set_etcd(&self, url: Option<String>) {
+        self.state.lock().etcd = url;
     }
 
     /// Turns the steady load on or off. Returns whether it is on.
@@ -190,7 +196,12 @@ async fn write(http: Http, prefix: String, state: Arc<Mutex<State>>) {
     loop {
         ticks.tick().await;
         let Some((number, url)) = state.lock().begin(failures) else { continue };
-        let failure = http.put(format!("{url}/{prefix}{number}"), number.to_string()).await.err();
+        let key = format!("{prefix}{number}");
+        let etcd = state.lock().etcd.clone();
+        let failure = match etcd {
+            Some(etcd) => http.put_at_etcd(&etcd, &key, &number.to_string()).await.err(),
+            None => http.put(format!("{url}/{key}"), number.to_string()).await.err(),
+        };
         failures += usize::from(failure.is_some());
         state.lock().record(number, failure);
     }

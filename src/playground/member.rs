@@ -143,7 +143,7 @@ impl Drop for Member {
 
 /// Has the kernel kill the child when the calling thread ends, even by SIGKILL.
 #[cfg(target_os = "linux")]
-fn end_with_this_thread(command: &mut Command) {
+pub fn end_with_this_thread(command: &mut Command) {
     let parent = std::process::id();
     let prepare = move || {
         // SAFETY: the call takes only numbers.

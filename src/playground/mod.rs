@@ -8,6 +8,7 @@
 //! | `layout` | ids and ports, kept in the data directory |
 //! | `member`, `cluster` | one process; all of them |
 //! | `relay` | the network between the members |
+//! | `etcd` | a real etcd to move from |
 //! | `input`, `actions` | keys, lines and signals; their effects |
 //! | `load`, `http` | the writing client and the final count; requests |
 
@@ -21,6 +22,7 @@ macro_rules! say {
 
 mod actions;
 mod cluster;
+mod etcd;
 mod http;
 mod input;
 mod layout;
@@ -39,6 +41,7 @@ use tokio::time::sleep;
 use crate::error::Fatal;
 
 use cluster::Cluster;
+use etcd::Etcd;
 use input::{Action, Input, Signals};
 use layout::Layout;
 use load::Load;
@@ -60,6 +63,23 @@ const PATIENCE: Duration = Duration::from_secs(60);
 /// # Errors
 /// Fails if the cluster does not start, or if an acknowledged write is missing at the end.
 pub fn run(members: Option<u16>, port: Option<u16>, dir: Option<&Path>) -> Result<(), Fatal> {
+    run_with(members, port, dir, false)
+}
+
+/// Like [`run`], with a cluster that begins as the standby of a real etcd.
+///
+/// # Errors
+/// As [`run`], and if no etcd is installed.
+pub fn run_from_etcd(members: Option<u16>, port: Option<u16>) -> Result<(), Fatal> {
+    run_with(members, port, None, true)
+}
+
+fn run_with(
+    members: Option<u16>,
+    port: Option<u16>,
+    dir: Option<&Path>,
+    from_etcd: bool,
+) -> Result<(), Fatal> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.map_err(refused("start a runtime"))?.block_on(async {
         let mut signals = Signals::listen().map_err(refused("listen for signals"))?;
@@ -74,7 +94,9 @@ pub fn run(members: Option<u16>, port: Option<u16>, dir: Option<&Path>) -> Resul
         };
         let _lock = layout::lock(dir)?;
         let mut cluster = Cluster::new(dir, Layout::open(dir, members, port)?)?;
+        cluster.etcd = from_etcd.then(|| Etcd::spawn(dir)).transpose()?;
         let load = Load::start(cluster.http.clone());
+        load.set_etcd(cluster.etcd.as_ref().map(|etcd| etcd.url.clone()));
         tokio::select! {
             outcome = play(&mut cluster, &load) => outcome?,
             () = signals.next() => {}
@@ -136,7 +158,11 @@ fn print_first_commands(cluster: &Cluster) {
     let program = std::env::args_os().next().unwrap_or_else(|| "metastore".into());
     let program = program.display();
     say!("\nData and logs are in {}. Try in another terminal:", cluster.dir.display());
-    say!("  {program} put greeting hello --endpoints {first}");
+    let primary = cluster.etcd.as_ref().map_or(*first, |etcd| &etcd.url);
+    say!("  {program} put greeting hello --endpoints {primary}");
+    if cluster.etcd.is_some() {
+        say!("  {program} follow status --endpoints {first}");
+    }
     say!("  {program} get greeting --endpoints {last}");
     say!("  {program} status --endpoints {}", urls.join(","));
     say!("  curl {first}/greeting");

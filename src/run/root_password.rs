@@ -52,11 +52,7 @@ impl RootPassword {
                 "add the option to the usual command line of a stopped member",
             ));
         }
-        let mut text = String::new();
-        let read =
-            File::open(path).and_then(|it| it.take(MAX_FILE_BYTES).read_to_string(&mut text));
-        read.map_err(|cause| unusable(&cause.to_string()))?;
-        let password = parse(&text).map_err(unusable)?;
+        let password = read_password(path).map_err(|why| unusable(&why))?;
         let hash = bcrypt::hash(password, config.users.bcrypt_cost)
             .map_err(|cause| unusable(&cause.to_string()))?;
         Ok(Self { hash: STANDARD.encode(hash) })
@@ -119,6 +115,14 @@ fn unusable(reason: &str) -> Fatal {
         format!("cannot use the file in {OPTION}: {reason}"),
         format!("name a file with one line of 1 to {MAX_PASSWORD_BYTES} bytes"),
     )
+}
+
+/// Reads the password in a file. The error names neither the content nor the path.
+pub(crate) fn read_password(path: &Path) -> Result<String, String> {
+    let mut text = String::new();
+    let read = File::open(path).and_then(|it| it.take(MAX_FILE_BYTES).read_to_string(&mut text));
+    read.map_err(|cause| cause.to_string())?;
+    Ok(parse(&text)?.to_owned())
 }
 
 /// Returns the password in the text of a file, without the marks that editors add.

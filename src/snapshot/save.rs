@@ -3,7 +3,7 @@
 use std::{
     ffi::OsString,
     fs::File,
-    io::{self, BufWriter, IsTerminal as _, Write},
+    io::{self, IsTerminal as _},
     os::fd::AsFd as _,
     path::{Path, PathBuf},
 };
@@ -11,7 +11,6 @@ use std::{
 use indicatif::HumanBytes;
 use metastore_client::Client;
 use serde_json::json;
-use sha2::{Digest, Sha256};
 use tempfile::{Builder, NamedTempFile};
 use tokio::{runtime, signal::ctrl_c};
 
@@ -20,15 +19,11 @@ use super::{
     source::{Download, Origin},
 };
 use crate::{
-    config::check_path, error::Fatal, proto::etcdserverpb::SnapshotResponse,
-    storage::rocks::sync_directory,
+    config::check_path,
+    error::Fatal,
+    proto::etcdserverpb::SnapshotResponse,
+    storage::{SnapshotWriter, rocks::sync_directory},
 };
-
-/// Length of the SHA-256 checksum at the end of a snapshot.
-const CHECKSUM_LEN: usize = 32;
-
-/// Size of the write buffer.
-const BUFFER_LEN: usize = 1 << 20;
 
 /// Options of a save.
 #[derive(Debug, Clone)]
@@ -166,7 +161,7 @@ fn receive_into(client: &Client, file: &File, name: &str) -> Result<(Origin, u64
 async fn receive(client: &Client, file: &File, name: &str) -> Result<(Origin, u64), Fatal> {
     let Download { origin, first, mut rest } = Download::start(client).await?;
     let member = &origin.endpoint;
-    let mut output = Output::new(file);
+    let mut output = SnapshotWriter::new(file);
     let lost = |cause: &dyn std::fmt::Display| {
         let what = format!("the snapshot from {member} was interrupted: {cause}");
         Fatal::new(what, "nothing was saved; save again, or ask another member with --endpoints")
@@ -179,87 +174,16 @@ async fn receive(client: &Client, file: &File, name: &str) -> Result<(Origin, u6
     let mut message = Some(first);
     while let Some(SnapshotResponse { blob, remaining_bytes, .. }) = message {
         output.take(&blob).map_err(unwritable)?;
-        let total = output.received.saturating_add(remaining_bytes);
+        let total = output.received().saturating_add(remaining_bytes);
         let progress = progress.get_or_insert_with(|| Progress::bytes("saving", Some(total)));
-        progress.set(output.received);
+        progress.set(output.received());
         message = rest.message().await.map_err(|status| lost(&status.message()))?;
     }
     drop(progress);
-    let received = output.received;
+    let received = output.received();
     if !output.is_right() {
         return Err(lost(&format!("the checksum of the {received} bytes received is wrong")));
     }
     output.finish().map_err(unwritable)?;
     Ok((origin, received))
-}
-
-/// Writer for a snapshot whose last bytes are the checksum of all bytes before them.
-struct Output<'a> {
-    file: BufWriter<&'a File>,
-    hash: Sha256,
-    /// Newest bytes, which may be the checksum.
-    held: Vec<u8>,
-    received: u64,
-}
-
-impl<'a> Output<'a> {
-    fn new(file: &'a File) -> Self {
-        let file = BufWriter::with_capacity(BUFFER_LEN, file);
-        Self { file, hash: Sha256::new(), held: Vec::new(), received: 0 }
-    }
-
-    fn take(&mut self, blob: &[u8]) -> io::Result<()> {
-        self.received += blob.len() as u64;
-        self.held.extend_from_slice(blob);
-        let certain = self.held.len().saturating_sub(CHECKSUM_LEN);
-        self.hash.update(&self.held[..certain]);
-        self.file.write_all(&self.held[..certain])?;
-        self.held.drain(..certain);
-        Ok(())
-    }
-
-    /// Returns whether the last bytes are the checksum of all bytes before them.
-    fn is_right(&self) -> bool {
-        self.hash.clone().finalize()[..] == self.held[..]
-    }
-
-    /// Writes the checksum and flushes the buffer.
-    fn finish(mut self) -> io::Result<()> {
-        self.file.write_all(&self.held)?;
-        self.file.flush()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::io::{Read, Seek};
-
-    use super::*;
-
-    fn received(blobs: &[&[u8]]) -> (bool, Vec<u8>) {
-        let mut file = tempfile::tempfile().unwrap();
-        let mut output = Output::new(&file);
-        blobs.iter().for_each(|blob| output.take(blob).unwrap());
-        let is_right = output.is_right();
-        output.finish().unwrap();
-        let mut content = Vec::new();
-        file.rewind().unwrap();
-        file.read_to_end(&mut content).unwrap();
-        (is_right, content)
-    }
-
-    #[test]
-    fn the_checksum_is_found_wherever_the_pieces_end() {
-        let data = b"some pages of a snapshot";
-        let whole = [&data[..], &Sha256::digest(data)].concat();
-        for piece in 1..=whole.len() {
-            let blobs: Vec<&[u8]> = whole.chunks(piece).collect();
-            assert_eq!(received(&blobs), (true, whole.clone()), "pieces of {piece}");
-        }
-        let mut damaged = whole.clone();
-        damaged[3] ^= 1;
-        for blobs in [&damaged[..], &whole[1..], &whole[..whole.len() - 1], b""] {
-            assert!(!received(&[blobs]).0);
-        }
-    }
 }

@@ -8,6 +8,7 @@ pub mod own_files;
 pub mod private;
 pub mod removal;
 pub mod rocks;
+mod snapshot_writer;
 pub mod sums;
 
 #[cfg(test)]
@@ -15,3 +16,4 @@ mod conformance;
 
 pub use disk_space::DiskSpace;
 pub use metastore_core::storage::*;
+pub(crate) use snapshot_writer::SnapshotWriter;

@@ -89,11 +89,13 @@ pub fn key(name: &str, bytes: impl Into<Vec<u8>>) -> Sample {
 
 pub async fn samples() -> Vec<Sample> {
     let ops = commands().into_iter().chain(users::commands()).chain(names::commands());
+    let ops = ops.chain(super::replication::commands());
     let mut all: Vec<Sample> = ops.map(|(name, op)| payload(name, op, None)).collect();
     all.push(payload("put of a user", Op::PutRequest(put_request()), Some(users::caller())));
     all.push(super::compressed::payload());
     all.extend(users::records().into_iter().chain([names::record()]));
     all.extend(records());
+    all.extend(super::replication::records());
     all.extend(database_keys());
     all.extend(calls());
     all.extend(outcomes());

@@ -270,3 +270,21 @@ fn keys_need_no_enter_and_the_terminal_is_restored() {
     assert!(text.contains(&format!("after 0 {before}")), "{before}\n{text}");
     assert_eq!(fs::read_dir(site.dir.path()).expect("a list").count(), 0, "temporary data remain");
 }
+
+#[test]
+fn no_write_is_lost_in_the_move_from_etcd() {
+    if Command::new("etcd").arg("--version").output().is_err() {
+        return skipped("playground --from-etcd", "etcd is not installed");
+    }
+    let mut command = clean_command(PROGRAM);
+    let port = Site::new().port.to_string();
+    command.args(["playground", "--from-etcd", "--members", "1", "--port", &port]);
+    command.stdin(Stdio::piped());
+    let (mut playground, _) = Playground::start(command);
+    playground.ask("write", "load on");
+    playground.ask("move", "metastore has taken over");
+    playground.ask("move", "error: the cluster follows no etcd");
+    let (acknowledged, present, code) = playground.end(Signal::SIGTERM);
+    assert!(acknowledged > 1);
+    assert_eq!((present, code), (acknowledged, Some(0)));
+}

@@ -11,12 +11,14 @@ use std::fmt::Debug;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, future::BoxFuture, stream};
 use metastore::proto::{
+    SetRole, StandbyQuery,
     authpb::{Permission, permission::Type},
     etcdserverpb::{
         auth_client::AuthClient, cluster_client::ClusterClient, kv_client::KvClient,
         lease_client::LeaseClient, maintenance_client::MaintenanceClient,
         request_op::Request as Op, watch_client::WatchClient, watch_request::RequestUnion, *,
     },
+    standby_client::StandbyClient,
     v3electionpb::{
         CampaignRequest, LeaderKey, LeaderRequest, ProclaimRequest, ResignRequest,
         election_client::ElectionClient,
@@ -428,6 +430,11 @@ const REMAINING: &[Row] = &[
         Needs::More,
         call!(ElectionClient.resign(ResignRequest { leader: leader() })),
     ),
+    ("Status of a standby", Needs::User, call!(StandbyClient.status(StandbyQuery {}))),
+    ("Describe", Needs::User, call!(StandbyClient.describe(StandbyQuery {}))),
+    ("Change of the role", Needs::More, call!(StandbyClient.change(SetRole::default()))),
+    ("ExportUsers", Needs::More, call!(StandbyClient.export_users(StandbyQuery {}))),
+    ("Checksum", Needs::More, call!(StandbyClient.checksum(StandbyQuery {}))),
     ("AuthStatus", Needs::Nothing, call!(AuthClient.auth_status(AuthStatusRequest {}))),
     (
         "UserChangePassword",

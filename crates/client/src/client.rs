@@ -93,6 +93,11 @@ impl Client {
         self.of(self.endpoints.clone())
     }
 
+    /// Like [`fork`](Self::fork), on the connection of this client and with its rule for repeating.
+    pub fn share(&self) -> Self {
+        Self { channel: self.channel.clone(), repeats: self.repeats, ..self.fork() }
+    }
+
     /// Returns one client for each endpoint.
     pub fn each(&self) -> Vec<Self> {
         self.endpoints.iter().map(|endpoint| self.of(vec![endpoint.clone()])).collect()
@@ -147,7 +152,7 @@ impl Client {
         Error::failed(what, "check `metastore status`, or raise --timeout")
     }
 
-    /// Calls a method of etcd's API, such as `KV/Range`.
+    /// Calls a method of etcd's API, such as `KV/Range`, or one with its package.
     pub async fn call<Q, A>(&mut self, mode: Mode, method: &str, request: Q) -> Result<A>
     where
         Q: Message + Clone + 'static,
@@ -369,7 +374,8 @@ async fn open<Q: Message + 'static, A: Message + Default + 'static>(
     let limit = if mode == Mode::Write { usize::MAX } else { MAX_ANSWER };
     let mut grpc = Grpc::new(channel).max_decoding_message_size(limit);
     grpc.ready().await.map_err(|cause| Status::from_error(cause.into()))?;
-    let path = format!("/etcdserverpb.{method}").parse();
+    let package = if method.contains('.') { "" } else { "etcdserverpb." };
+    let path = format!("/{package}{method}").parse();
     let path = path.map_err(|_| Status::unimplemented(method))?;
     let request = Request::from_parts(metadata, http::Extensions::new(), requests);
     Ok(grpc.streaming(request, path, ProstCodec::<Q, A>::default()).await?.into_inner())

@@ -93,6 +93,8 @@ pub enum Rejected {
     /// The request certainly had no effect: the CORRUPT alarm names this member, so it does not
     /// serve its state.
     Corrupt(u64),
+    /// The request certainly had no effect: the cluster is read-only, for this reason.
+    ReadOnly(String),
 }
 
 impl fmt::Display for Rejected {
@@ -102,6 +104,7 @@ impl fmt::Display for Rejected {
             Self::Unknown(why) => write!(f, "outcome unknown: {why}"),
             Self::Overloaded(why) | Self::Conflict(why) => f.write_str(why),
             Self::Unhealthy(why) => write!(f, "{UNHEALTHY}{why}"),
+            Self::ReadOnly(why) => write!(f, "the cluster is read-only: {why}"),
             Self::MemberNotFound(id) => write!(f, "there is no member {id}"),
             Self::Corrupt(id) => write!(
                 f,

@@ -2,7 +2,8 @@
 //!
 //! [`replica::Replica`] takes events and returns effects. [`machine::StateMachine`] takes log entries
 //! and returns outcomes. [`watch`], [`lease`] and [`check`] work in the same way. They reach their
-//! data through the traits of [`storage`]. This crate has no RocksDB, no runtime and no network, so
+//! data through the traits of [`storage`], and a [`standby`] reaches its source through traits too.
+//! This crate has no RocksDB, no runtime and no network, so
 //! the simulator in `tests/sim` drives the very code that a member runs.
 //!
 //! The crate `metastore` re-exports every module, and its `lib.rs` is the tour of the whole.
@@ -16,6 +17,7 @@ pub mod lease;
 pub mod machine;
 pub mod raftlog;
 pub mod replica;
+pub mod standby;
 pub mod storage;
 pub mod version;
 pub mod watch;

@@ -270,6 +270,22 @@ mutants! {
     RenewPastRevocation,
     /// A lease is renewed only in memory although its expiry may already be in the log.
     RenewDespiteExpiry,
+
+    // Standbys.
+    /// A standby applies copied revisions without a check that they are the next ones.
+    ApplyRevisionTwice,
+    /// A read-only cluster ends a lease.
+    StandbyEndsLease,
+    /// A promotion goes on although the source has no fence.
+    PromoteBeforeFence,
+    /// A forced promotion continues with the next revision.
+    ForceReusesRevisions,
+    /// A standby resumes its watch at the next revision, whose deletions etcd 3.4 may have dropped.
+    ResumeAtNext,
+    /// A new copy leaves the keys whose deletion the source has compacted away.
+    KeepVanishedKeys,
+    /// The first copy becomes readable before its users.
+    CopyBeforeUsers,
 }
 
 /// Environment variable that selects a mutant by its name.

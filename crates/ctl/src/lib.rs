@@ -21,8 +21,10 @@ mod maintenance;
 mod members;
 mod output;
 mod plan;
+mod promote;
 mod scan;
 mod spool;
+mod standby;
 mod status;
 mod txn;
 mod users;
@@ -89,6 +91,15 @@ pub enum Command {
     /// List and disarm alarms.
     #[command(subcommand)]
     Alarm(maintenance::Alarm),
+    /// Make the cluster read-only, for maintenance.
+    Freeze,
+    /// Let a frozen cluster take writes again.
+    Unfreeze(standby::Unfreeze),
+    /// Show how a standby follows its source.
+    #[command(subcommand)]
+    Follow(standby::Follow),
+    /// Make a standby writable, in place of its source.
+    Promote(promote::Promote),
     /// Manage users.
     #[command(subcommand)]
     User(users::User),
@@ -147,6 +158,10 @@ impl Command {
             Self::Leader(command) => command.run(client, out).await,
             Self::Compact(command) => command.run(client, out).await,
             Self::Alarm(command) => command.run(client, out).await,
+            Self::Freeze => standby::freeze(client, out).await,
+            Self::Unfreeze(command) => command.run(client, out).await,
+            Self::Follow(command) => command.run(client, out).await,
+            Self::Promote(command) => command.run(client, out).await,
             Self::User(command) => command.run(client, out).await,
             Self::Role(command) => command.run(client, out).await,
             Self::Auth(command) => command.run(client, out).await,

@@ -227,8 +227,8 @@ fn uptime(seconds: u64) -> String {
 /// Checks that a linearizable read succeeds.
 async fn serves(client: &mut Client) -> Result<()> {
     match client.revision(&Span::key("health".into()), View::default()).await {
-        // Every user may read the members.
-        Err(error) if error.says("permission denied") => {
+        // Every user may read the members, also where the keys are those of another cluster.
+        Err(error) if error.says("permission denied") || error.says("read-only") => {
             members::list(client, Mode::Read).await.map(drop)
         }
         outcome => outcome.map(drop),

@@ -1,5 +1,5 @@
-//! Protobuf messages: the project's own, compiled from `metastore.proto`, and etcd's, compiled from
-//! `etcd/*.proto`. Each package has a module.
+//! Protobuf messages: the project's own, compiled from `metastore.proto` and `replication.proto`,
+//! and etcd's, compiled from `etcd/*.proto`. Each package has a module.
 
 #![allow(missing_docs, clippy::all, clippy::pedantic, clippy::unwrap_used)]
 
@@ -9,6 +9,8 @@ mod keys;
 mod members;
 #[warn(missing_docs, clippy::all)]
 mod prefix;
+#[warn(missing_docs, clippy::all)]
+mod replication;
 #[warn(missing_docs, clippy::all)]
 pub mod txn_json;
 

@@ -152,7 +152,7 @@ impl Etcd {
 
     /// Returns the leader's key, if there is a leader, and the revision of the read.
     async fn present_leader(&self, prefix: &Bytes) -> Result<(Option<KeyValue>, u64), Status> {
-        let view = self.read().await?;
+        let view = self.read_keys().await?;
         self.first(view, line::oldest(prefix)).await
     }
 }

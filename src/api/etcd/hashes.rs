@@ -36,7 +36,7 @@ impl Etcd {
         let revision = u64::try_from(revision).map_err(|_| Error::FutureRevision)?;
         let as_etcd = self.is_started_as_etcd();
         let hash = if as_etcd {
-            self.checksum(revision).await?
+            self.etcd_hash(revision).await?
         } else {
             // metastore's own hash stays, so that members of different versions can be compared.
             let view = self.examine()?;
@@ -57,7 +57,7 @@ impl Etcd {
     }
 
     /// Returns etcd's hash.
-    async fn checksum(&self, revision: u64) -> Result<KvHash, Status> {
+    pub(super) async fn etcd_hash(&self, revision: u64) -> Result<KvHash, Status> {
         let view = self.examine()?;
         if let Some(known) = self.shared.hashes.at(revision)
             && revision == self.sound(view.compacted())?

@@ -36,7 +36,7 @@ const DEFRAGMENT_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Etcd {
     /// Returns the error of a member that is not ready, with the reason.
-    fn not_ready(&self, rejected: Rejected) -> Status {
+    pub(super) fn not_ready(&self, rejected: Rejected) -> Status {
         match rejected {
             Rejected::NotApplied(why) if !self.handle().leadership().stopping => {
                 Status::unavailable(format!("etcdserver: this member is not ready: {why}"))

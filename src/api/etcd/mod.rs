@@ -26,6 +26,7 @@ mod replay;
 mod request_body;
 mod services;
 mod snapshot;
+mod standby;
 pub mod status;
 mod stream_end;
 mod unary;

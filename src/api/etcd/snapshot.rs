@@ -125,6 +125,8 @@ impl Etcd {
             }
         };
         self.check_admin()?;
+        // A back-up of a standby without its first copy would look like one of an empty store.
+        self.read_stale().await?;
         let is_abandoned = Arc::new(AtomicBool::new(false));
         let waiting = CancelOnDrop(Arc::clone(&is_abandoned));
         let scratch = self.handle().scratch_dir().to_path_buf();

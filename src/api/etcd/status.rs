@@ -254,6 +254,7 @@ pub fn rejected(rejected: Rejected, leadership: Leadership) -> Status {
         Rejected::Unhealthy(_) => Error::Unhealthy.into(),
         Rejected::MemberNotFound(_) => Error::MemberNotFound.into(),
         Rejected::Corrupt(_) => Error::Corrupt.into(),
+        Rejected::ReadOnly(_) => Status::failed_precondition(format!("etcdserver: {rejected}")),
     }
 }
 
@@ -321,6 +322,7 @@ pub fn refused(refused: Refused, max_response_bytes: u64) -> Status {
         Refused::RootNotFound => Error::RootNotFound.into(),
         Refused::RootWithoutRole => Error::RootWithoutRole.into(),
         Refused::AuthNotEnabled => Error::AuthNotEnabled.into(),
+        Refused::ReadOnly => Status::failed_precondition("etcdserver: the cluster is read-only"),
         Refused::Unspecified => unexpected(&"a refusal without a reason"),
     }
 }

@@ -234,6 +234,11 @@ impl From<Rejected> for Refusal {
                 format!("nothing was changed: {rejected}"),
             ),
             Rejected::MemberNotFound(id) => Self::member_not_found(id),
+            Rejected::ReadOnly(_) => Self::new(
+                StatusCode::SERVICE_UNAVAILABLE,
+                "read_only",
+                format!("nothing was changed: {rejected}"),
+            ),
             Rejected::Corrupt(_) => Self::new(
                 StatusCode::SERVICE_UNAVAILABLE,
                 "corrupt",
@@ -292,6 +297,7 @@ impl From<Refused> for Refusal {
                 "a lease with that id exists already; choose another id, or leave it out",
             ),
             Refused::KeyNotFound => Self::key_not_found(),
+            Refused::ReadOnly => Rejected::ReadOnly("GET /-/status tells why".to_owned()).into(),
             Refused::NoSpace => Self::new(
                 StatusCode::INSUFFICIENT_STORAGE,
                 "no_space",

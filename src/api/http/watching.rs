@@ -242,8 +242,8 @@ impl WatchSession {
 
     /// Returns the reason why the watch ended.
     fn ended(&self) -> Refusal {
-        match self.handle.check_sound() {
-            Err(corrupt) => corrupt.into(),
+        match self.handle.check_watchable() {
+            Err(rejected) => rejected.into(),
             Ok(()) => Refusal::unavailable(
                 "the node is stopping; resume on another member, from the revision after the last \
                  one received",

@@ -31,6 +31,8 @@ struct FeedState {
 #[derive(Debug, Default)]
 struct News {
     leads: Option<u64>,
+    /// Whether the cluster is read-only, if the keeper has not been told so.
+    is_read_only: Option<bool>,
     /// Whether the clock has ticked. Several ticks before the keeper takes them count as one; the
     /// others are lost on purpose.
     ticked: bool,
@@ -70,6 +72,12 @@ impl LeaseFeed {
             news.forget();
             self.shared.wake.notify_one();
         }
+    }
+
+    /// Reports whether the cluster is read-only. Called before anyone else learns of it.
+    pub fn read_only(&self, is_read_only: bool) {
+        self.shared.news.lock().is_read_only = Some(is_read_only);
+        self.shared.wake.notify_one();
     }
 
     /// Reports the lease changes of entries up to `index`. Called after the state database shows
@@ -119,6 +127,7 @@ impl LeaseFeed {
     pub fn take(&self) -> Vec<Event> {
         let mut news = self.shared.news.lock();
         let mut events = vec![Event::Leads(news.leads)];
+        events.extend(news.is_read_only.take().map(Event::ReadOnly));
         if std::mem::take(&mut news.lost) {
             events.push(Event::Lost);
         }

@@ -112,6 +112,7 @@ impl Handle {
             Some(Response::NotApplied(why)) => Rejected::NotApplied(why),
             Some(Response::Overloaded(why)) => Rejected::Overloaded(why),
             Some(Response::Unknown(why)) => Rejected::Unknown(why),
+            Some(Response::ReadOnly(why)) => Rejected::ReadOnly(why),
             _ => Rejected::Unknown("the leader's response is invalid".to_owned()),
         }))
     }
@@ -129,6 +130,7 @@ impl Handle {
             Ok(Reply::NotLeader) => Response::NotLeader(running.role.borrow().leader_id),
             Ok(Reply::Rejected(Rejected::Overloaded(why))) => Response::Overloaded(why),
             Ok(Reply::Rejected(Rejected::NotApplied(why))) => Response::NotApplied(why),
+            Ok(Reply::Rejected(Rejected::ReadOnly(why))) => Response::ReadOnly(why),
             Ok(Reply::Rejected(other)) => Response::Unknown(other.to_string()),
             Err(ForwardError::Busy) => Response::Overloaded("too many requests wait".to_owned()),
             Err(ForwardError::NeverSent(why)) => Response::NotApplied(why),
@@ -156,6 +158,10 @@ async fn ask_own(
         }
     }
     match timeout_at(deadline, answer).await {
+        // Checked after the keeper's round, which has applied every earlier handover.
+        Ok(Ok(reply @ Reply::Lease(_))) => {
+            Ok(running.replication.check_renews().map_or_else(Reply::Rejected, |()| reply))
+        }
         Ok(Ok(reply)) => Ok(reply),
         Ok(Err(_)) => Err(ForwardError::Unknown("this node is stopping; ask another".to_owned())),
         Err(_) => {

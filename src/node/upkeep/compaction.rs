@@ -82,7 +82,10 @@ impl Parts {
                 Ok(Err(fatal)) => return self.handle.fail(fatal),
                 Err(_) => continue,
             };
-            if status.leader_id != self.config.id || to <= compacted {
+            if status.leader_id != self.config.id
+                || to <= compacted
+                || self.handle.seems_read_only()
+            {
                 continue;
             }
             match self.handle.submit(Op::Compact(Compact { revision: to })).await {

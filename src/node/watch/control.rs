@@ -32,6 +32,7 @@ use crate::{
         Handle,
         corruption::CorruptionMark,
         handle::{Phase, not_running},
+        read_only::ReplicationWatch,
     },
     storage::Engine,
     watch::{Hub, Notice, Options, Spec},
@@ -90,6 +91,7 @@ impl WatchStreams {
         feed: WatchFeed,
         view: Arc<dyn Fn() -> View<E> + Send + Sync>,
         corruption_mark: CorruptionMark,
+        replication: ReplicationWatch,
         metrics: Metrics,
         cancel: CancellationToken,
     ) -> (Self, WatchPump<E>) {
@@ -106,6 +108,7 @@ impl WatchStreams {
             pages: JoinSet::new(),
             retention: None,
             corruption_mark,
+            replication,
             metrics,
             cancel,
         };
@@ -198,11 +201,22 @@ impl Handle {
     /// When this node does not belong to a cluster yet, must not serve, or has
     /// too many streams open.
     pub fn watch(&self) -> Result<(WatchControl, WatchNotices), Rejected> {
-        self.check_sound()?;
+        self.check_watchable()?;
         match &*self.shared.phase.borrow() {
             Phase::Running(running) => running.watching.stream(),
             phase => Err(not_running(phase)),
         }
+    }
+
+    /// Checks that this member has data whose changes are worth watching.
+    ///
+    /// # Errors
+    /// When it must not serve, is a standby without a copy, or a standby has taken over from it.
+    pub fn check_watchable(&self) -> Result<(), Rejected> {
+        self.check_sound()?;
+        let Ok(running) = self.joined() else { return Ok(()) };
+        self.check_copied(&running)?;
+        running.replication.check_current()
     }
 }
 

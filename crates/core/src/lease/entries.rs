@@ -4,6 +4,9 @@ use raft::eraftpb::{Entry, EntryType};
 
 use crate::{error::Fatal, machine::command, proto::command::Op};
 
+/// Stands for all leases. No lease has this id.
+pub const EVERY_LEASE: i64 = 0;
+
 /// Returns the leases that an entry may grant or end. Every other lease exists after the entry if
 /// and only if it existed before.
 ///
@@ -21,6 +24,8 @@ pub fn granted_or_ended(entry: &Entry) -> Result<Vec<i64>, Fatal> {
             Some(Op::ExpireLeases(expire)) if expire.term == entry.term => {
                 leases.extend(expire.leases.iter().map(|lease| lease.id));
             }
+            // After these, the cluster may have to refuse every keep-alive.
+            Some(Op::Replicate(_) | Op::SetRole(_)) => leases.push(EVERY_LEASE),
             _ => {}
         }
     }

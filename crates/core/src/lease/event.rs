@@ -19,6 +19,8 @@ pub enum Event {
     Tick,
     /// This member leads in this term, or does not lead.
     Leads(Option<u64>),
+    /// The cluster is read-only, or is not. While it is, no lease ends.
+    ReadOnly(bool),
     /// A client's request about a lease, from any member. Answered exactly once, with
     /// [`Effect::Reply`].
     Ask {

@@ -71,6 +71,7 @@ pub struct Keeper {
     /// The term in which this member leads.
     term: Option<u64>,
     phase: Phase,
+    is_read_only: bool,
     /// Tick at which the term began.
     leads_since: u64,
     /// Log index at which the leases were read.
@@ -108,6 +109,7 @@ impl Keeper {
             now: 0,
             term: None,
             phase: Phase::Idle,
+            is_read_only: false,
             leads_since: 0,
             loaded: 0,
             table: Table::new(scale),
@@ -134,6 +136,7 @@ impl Keeper {
                 self.expiry_budget = self.scale.share(EXPIRED_PER_SECOND);
             }
             Event::Leads(term) => self.leads(term, effects),
+            Event::ReadOnly(is_read_only) => self.set_read_only(is_read_only, effects),
             Event::Ask { ticket, id, question } => {
                 let number = self.next_number();
                 self.ask(Asked { number, arrived: self.now, ticket, id, question }, effects);
@@ -215,6 +218,17 @@ impl Keeper {
         }
     }
 
+    /// Holds all expiries, or lets the leases begin again with their full time. The holders of a
+    /// standby's leases have renewed them elsewhere.
+    fn set_read_only(&mut self, is_read_only: bool, effects: &mut Vec<Effect>) {
+        let was_read_only = std::mem::replace(&mut self.is_read_only, is_read_only);
+        if was_read_only && !is_read_only {
+            self.table.prolong_all(self.now);
+            // An installation creates leases without reporting them.
+            self.handle(Event::Lost, effects);
+        }
+    }
+
     fn ask(&mut self, asked: Asked, effects: &mut Vec<Effect>) {
         let reply = if self.term.is_none() {
             Reply::NotLeader
@@ -255,7 +269,7 @@ impl Keeper {
         for asked in asked {
             self.serve(asked, effects);
         }
-        if for_expiry {
+        if for_expiry && !self.is_read_only {
             self.expire(begun, effects);
         }
     }
@@ -275,6 +289,7 @@ impl Keeper {
     /// Answers a confirmed request, or has the lease renewed in the log first.
     fn serve(&mut self, asked: Asked, effects: &mut Vec<Effect>) {
         let time = match asked.question {
+            Question::TimeToLive if self.is_read_only => self.table.full_time(asked.id),
             Question::TimeToLive => self.table.time_left(asked.id, self.now),
             Question::KeepAlive => match self.table.renew(asked.id, self.now) {
                 Some(true) => self.table.full_time(asked.id),
@@ -303,7 +318,8 @@ impl Keeper {
     }
 
     fn may_expire(&self) -> bool {
-        self.expiring.is_none()
+        !self.is_read_only
+            && self.expiring.is_none()
             && !self.requests.has_round_for_expiry()
             && self.expiry_budget > 0
             && self.now >= self.grace_until.max(self.retry_at)
@@ -401,7 +417,7 @@ impl Keeper {
     fn propose_checkpoint(&mut self, effects: &mut Vec<Effect>) {
         let Some(term) = self.term else { return };
         let rested = self.now > self.checkpointed_at && self.now >= self.retry_at;
-        if self.checkpointing.is_some() || !rested {
+        if self.checkpointing.is_some() || !rested || self.is_read_only {
             return;
         }
         let proposal = self.next_number();

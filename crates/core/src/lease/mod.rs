@@ -17,6 +17,7 @@
 //!   without a leader, plus at most the time since the lease's last checkpoint. The first
 //!   checkpoint comes after half the TTL or 60 s, whichever is less. Further ones come after an
 //!   eighth of the TTL, at least 1 s and at most 60 s.
+//!   A read-only cluster ends no lease, and all have their full TTL when it takes writes again.
 //! * **Not behind a long entry.** While the state machine is busy, as with a large deletion, a
 //!   keep-alive waits for a third of an election timeout and one commit. The exception is a lease
 //!   that an entry which is not applied yet grants or ends.
@@ -124,7 +125,7 @@ mod time;
 #[cfg(test)]
 mod tests;
 
-pub use entries::granted_or_ended;
+pub use entries::{EVERY_LEASE, granted_or_ended};
 pub use event::{Effect, Event, Fate, Question, Reply};
 pub use keeper::{Keeper, Options};
 pub use requests::MAX_WAITING;

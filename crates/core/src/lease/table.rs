@@ -171,6 +171,13 @@ impl Table {
         self.plan(id);
     }
 
+    /// Gives every lease its full TTL from now on.
+    pub fn prolong_all(&mut self, now: u64) {
+        for id in Vec::from_iter(self.leases.keys().copied()) {
+            self.prolong(id, now);
+        }
+    }
+
     /// Returns the current `renewal` of a lease.
     pub fn renewal(&self, id: i64) -> Option<u64> {
         self.leases.get(&id).map(|lease| lease.record.renewal)

@@ -20,8 +20,8 @@ pub use compression::payload_bytes;
 use super::txn;
 use crate::{
     error::Fatal,
-    proto::{Command, Payload, command::Op, etcdserverpb::request_op::Request},
-    version::{AUTH, NAMES, PROTOCOL},
+    proto::{Command, Payload, command::Op, etcdserverpb::request_op::Request, replicate::Change},
+    version::{AUTH, NAMES, PROTOCOL, REPLICATION},
 };
 
 /// Newest payload version that this program reads: the protocol version of the newest command it
@@ -68,6 +68,7 @@ fn version_of_op(op: Option<&Op>) -> u32 {
         ) => 1,
         Some(Op::CheckState(_)) => 2,
         Some(Op::ChangeAuth(_) | Op::GrantToken(_)) => AUTH,
+        Some(Op::Replicate(_) | Op::SetRole(_)) => REPLICATION,
     }
 }
 
@@ -160,6 +161,7 @@ pub fn may_delete_many(command: &Command) -> bool {
         Some(Op::DeleteRange(delete)) => !delete.range_end.is_empty(),
         Some(Op::Txn(request)) => txn::operations(request).any(has_range),
         Some(Op::RevokeLease(_) | Op::ExpireLeases(_)) => true,
+        Some(Op::Replicate(replicate)) => matches!(replicate.change, Some(Change::Install(_))),
         _ => false,
     }
 }
@@ -190,7 +192,20 @@ pub fn is_of_clients(op: &Op) -> bool {
         | Op::PromoteMember(_)
         | Op::PublishMember(_)
         | Op::SetDowngrade(_)
+        | Op::Replicate(_)
+        | Op::SetRole(_)
         | Op::RemoveMember(_) => false,
+    }
+}
+
+/// Returns whether a read-only cluster refuses a command: it changes keys, history, leases or users.
+/// A login does not, and operators need one to make the cluster writable again.
+pub fn is_write(op: &Op) -> bool {
+    match op {
+        Op::GrantToken(_) => false,
+        Op::ExpireLeases(_) => !mutant!(StandbyEndsLease),
+        Op::CheckpointLeases(_) => true,
+        op => is_of_clients(op),
     }
 }
 

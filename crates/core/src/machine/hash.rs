@@ -101,6 +101,10 @@ fn hash_with<E: From<Fatal>>(
     hasher.update(applied.compacted.to_be_bytes());
     update_with_length(&mut hasher, &decode::members(reader)?.encode_to_vec());
     update_with_length(&mut hasher, &decode::alarms(reader)?.encode_to_vec());
+    // A store that was never read-only has no such record, and hashes like one of earlier versions.
+    if let Some(replication) = reader.get(Family::Meta, keys::REPLICATION)? {
+        update_with_length(&mut hasher, &replication);
+    }
     // A store without users has no such records, and hashes like one of earlier versions.
     for pair in reader.scan(Family::Meta, keys::auth_records()) {
         let pair = pair?;

@@ -9,6 +9,7 @@ use crate::{
         etcdserverpb::{
             PutRequest, RequestOp, TxnRequest, compare::CompareTarget, request_op::Request,
         },
+        replicate::Change,
     },
     version::APART,
 };
@@ -39,6 +40,13 @@ impl<'a> Lookups<'a> {
                 self.whole.push(&delete.key);
             }
             Some(Op::Txn(request)) => self.add_txn(request, protocol),
+            Some(Op::Replicate(replicate)) => {
+                if let Some(Change::Append(append)) = &replicate.change {
+                    for change in &append.changes {
+                        self.add_written(&change.key, false, protocol);
+                    }
+                }
+            }
             _ => {}
         }
     }

@@ -18,6 +18,7 @@ mod leases;
 mod lookups;
 mod members;
 mod range;
+mod replication;
 mod sorted_range;
 mod state;
 mod stop;
@@ -36,19 +37,22 @@ use raft::eraftpb::{ConfChangeV2, ConfState};
 use crate::{
     error::Fatal,
     proto::{
-        Alarms, Change, LeaseRecord, LogPosition, Members, Outcome, Refused, RequestId,
-        outcome::Result as Is,
+        Alarms, Change, LeaseRecord, LogPosition, Members, Outcome, Refused, Replication,
+        RequestId, outcome::Result as Is,
     },
 };
 
 pub use alarms::is_marked_corrupt;
 pub use auth::{Auth, ROOT, Right, SharedAuth, TokenChange};
-pub use backup::{BackupError, Check, Contents, Exported, Imported, Revisions, import};
+pub use backup::{
+    BackupError, Check, Contents, Delta, Exported, Imported, Revisions, import, read_users,
+};
 pub use hash::{KvHash, StateHash, hash_without_passwords};
 pub use initial::{store_founders, with_origin};
 pub use large_response::{LongResult, Query, Recipient, response_field};
 pub use members::{cluster_id, conf_state, founding_members, member, voters_after};
 pub use range::{EncodedRange, is_in_key_order};
+pub use replication::{DIFFERENCE_ALARM, is_placeholder};
 pub use sorted_range::LongRead;
 pub use state::{MAX_RESPONSE_BYTES, StateMachine};
 pub use store::decode::standing;
@@ -69,6 +73,8 @@ pub struct AppliedBatch {
     pub members: Option<Arc<Members>>,
     /// Raised alarms after the batch, if the batch changed them.
     pub alarms: Option<Arc<Alarms>>,
+    /// Replication record after the batch, if the batch changed it.
+    pub replication: Option<Arc<Replication>>,
     /// Changes of the tokens that members keep in memory, in order.
     pub tokens: Vec<TokenChange>,
     /// Newest protocol version that every member is known to support, because the log needs it.
@@ -95,7 +101,7 @@ pub struct Changes {
     pub compacted: u64,
     /// Whether some changes lack the previous state of their key.
     pub is_partial: bool,
-    /// Whether the last revisions are missing because their deletions were too large for one batch.
+    /// Whether revisions are missing, because they were too large for one batch or were skipped.
     pub is_cut: bool,
 }
 

@@ -4,6 +4,7 @@ mod conversion;
 mod counting;
 mod deleting;
 mod relocation;
+mod replicating;
 mod step;
 
 use std::sync::Arc;
@@ -29,7 +30,10 @@ use super::{
 };
 use crate::{
     error::Fatal,
-    proto::{Alarms, AppliedState, FoundingRecord, LogPosition, Members, etcdserverpb::AlarmType},
+    proto::{
+        Alarms, AppliedState, FoundingRecord, LogPosition, Members, Replication,
+        etcdserverpb::AlarmType,
+    },
     storage::{Batch, Engine, Family, keys},
     version::PROTOCOL,
 };
@@ -68,6 +72,7 @@ pub struct StateMachine<E> {
     applied: AppliedState,
     members: Arc<Members>,
     alarms: Arc<Alarms>,
+    replication: Arc<Replication>,
     auth: Arc<SharedAuth>,
     /// Stored format version of the database, if it has one already.
     format: Option<u32>,
@@ -120,6 +125,7 @@ impl<E: Engine> StateMachine<E> {
         let applied = decode::applied(&engine)?;
         let members = Arc::new(decode::members(&engine)?);
         let alarms = Arc::new(decode::alarms(&engine)?);
+        let replication = Arc::new(decode::replication(&engine)?);
         if format.is_none() && applied.index != 0 {
             return Err(Fatal::corrupt("the state database has no format version"));
         }
@@ -135,6 +141,7 @@ impl<E: Engine> StateMachine<E> {
             applied,
             members,
             alarms,
+            replication,
             auth,
             format,
             relocation,
@@ -195,21 +202,20 @@ impl<E: Engine> StateMachine<E> {
             }
         }
         let Step { writes, position, members, alarms, auth, tokens, mark, version, .. } = step;
+        let replication = step.replication.map(Arc::new);
+        let gap_until = step.gap_until;
+        let is_cut = writes.has_deferred() || gap_until.is_some();
         let written = writes.finish();
         ahead.remember_unwritten(&written.batch);
         self.range_counts().note(&written.existence);
-        let is_cut = !written.deferred.is_empty();
+        gap_until.inspect(|until| self.epoch.announce_gap(*until));
         let (members, alarms) = (members.map(Arc::new), alarms.map(Arc::new));
         if !applied_entries.is_empty() {
             let mut batch = written.batch;
             let LogPosition { index, term } = position;
             let applied = AppliedState { index, term, ..written.applied };
             let applied = deletions::defer(&mut batch, applied, written.deferred);
-            let format = self.format.unwrap_or_default().max(format::since(version));
-            if self.format != Some(format) {
-                format::put(&mut batch, format);
-                self.format = Some(format);
-            }
+            self.raise_format(&mut batch, version);
             if let Some(members) = &members
                 && !mutant!(ForgetMembers)
             {
@@ -225,6 +231,9 @@ impl<E: Engine> StateMachine<E> {
             );
             self.write(batch, applied, members.clone(), alarms.clone(), auth)?;
         }
+        if let Some(replication) = &replication {
+            self.replication = Arc::clone(replication);
+        }
         let changes = Changes {
             revisions: written.revisions,
             leases: written.leases,
@@ -239,12 +248,22 @@ impl<E: Engine> StateMachine<E> {
             position,
             members,
             alarms,
+            replication,
             tokens,
             protocol,
             mark,
             bytes,
             changes,
         })
+    }
+
+    /// Switches the database to the format of this protocol with the batch, unless it has that one.
+    fn raise_format(&mut self, batch: &mut Batch, protocol: u32) {
+        let format = self.format.unwrap_or_default().max(format::since(protocol));
+        if self.format != Some(format) {
+            format::put(batch, format);
+            self.format = Some(format);
+        }
     }
 
     /// Prefetches the records that the commands of a batch will read.
@@ -340,6 +359,11 @@ impl<E: Engine> StateMachine<E> {
     /// Returns the raised alarms as of [`StateMachine::position`].
     pub fn alarms(&self) -> Arc<Alarms> {
         Arc::clone(&self.alarms)
+    }
+
+    /// Returns the replication record as of [`StateMachine::position`].
+    pub fn replication(&self) -> Arc<Replication> {
+        Arc::clone(&self.replication)
     }
 
     /// Returns the users and roles as of [`StateMachine::position`].

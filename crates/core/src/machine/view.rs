@@ -320,7 +320,8 @@ impl<E: Engine> View<E> {
 
     /// Returns a read view for the family `changes` alone, which has the retained changes too.
     fn with_retained<'a, R>(&self, moment: &ReadView<'a, R>) -> ReadView<'a, R> {
-        let compacted = self.retained.as_ref().map_or(moment.compacted, |kept| kept.compacted);
+        let retained = self.retained.as_ref().map_or(moment.compacted, |kept| kept.compacted);
+        let compacted = retained.max(self.epoch.complete_from(moment.compacted));
         ReadView { compacted, ..*moment }
     }
 

@@ -309,9 +309,19 @@ impl<'a, R: Reader> Writes<'a, R> {
         self.deferred_changes += keys;
     }
 
-    /// Returns whether any deletion is deferred to the end of the batch.
+    /// Leaves further changes to steps after the batch. The store keeps its revision until their end.
+    pub fn defer_installation(&mut self) {
+        self.applied.deleting = true;
+    }
+
+    /// Returns whether any change is deferred to the end of the batch.
     pub fn has_deferred(&self) -> bool {
-        !self.deferred.is_empty()
+        !self.deferred.is_empty() || self.applied.deleting
+    }
+
+    /// Raises the revision of the store without a change. Call this only between two commands.
+    pub fn skip_to(&mut self, revision: u64) {
+        self.applied.revision = revision;
     }
 
     /// Returns the revision of the store as the current command sees it.
@@ -474,6 +484,11 @@ impl<'a, R: Reader> Writes<'a, R> {
             return Ok(None);
         }
         decode::lease(&self.pending, id)
+    }
+
+    /// Returns all leases, ascending by id.
+    pub fn leases(&self) -> Result<Vec<LeaseRecord>, Fatal> {
+        decode::leases(&self.pending)
     }
 
     /// Returns the keys attached to a lease, ascending. They are read lazily.

@@ -92,7 +92,9 @@ impl<E: Engine> Replica<E> {
             && let Some(Renewal { id, mut leases, .. }) = renewals.proposed.pop_front()
         {
             let unsettled: BTreeSet<i64> = renewals.unsettled.iter().map(|(_, id)| *id).collect();
-            leases.retain(|id| !unsettled.contains(id) || mutant!(RenewPastRevocation));
+            let is_settled =
+                |id| !unsettled.contains(&id) && !unsettled.contains(&lease::EVERY_LEASE);
+            leases.retain(|id| is_settled(*id) || mutant!(RenewPastRevocation));
             effects.push(Effect::Answer(id, Answer::Renewed(leases)));
         }
         Ok(())

@@ -18,7 +18,7 @@ pub const RAFT_FORMAT_VERSION: u32 = 1;
 /// Format version of the state database that this version writes once all members can read it. It
 /// is also the format version of a snapshot, which is a state database. See
 /// [`version`](crate::version).
-pub const STATE_FORMAT_VERSION: u32 = 6;
+pub const STATE_FORMAT_VERSION: u32 = 7;
 
 /// Oldest format version of the state database that this version reads. New databases are written
 /// in it.
@@ -73,6 +73,15 @@ pub const DELETIONS: &[u8] = b"deletions";
 
 /// `meta`: how far the key index is built. Since format 6.
 pub const INDEXED: &[u8] = b"indexed";
+
+/// `meta`: whether the cluster takes writes, and which one it follows. Since format 7.
+pub const REPLICATION: &[u8] = b"replication";
+
+/// `meta`: the installation of staged changes in progress. Since format 7.
+pub const INSTALLATION: &[u8] = b"installation";
+
+/// `meta`: prefix of the keys that [`staged`] returns.
+const STAGED: &[u8] = b"staged";
 
 /// `meta`: whether authentication is enabled, and the auth revision.
 pub const AUTH: &[u8] = b"auth";
@@ -151,6 +160,11 @@ pub fn pointed_in(revisions: Range<u64>) -> KeyBounds {
 /// When the key is not one of [`pointed`].
 pub fn pointed_place(key: &[u8]) -> Result<(u64, u32), Fatal> {
     key.strip_prefix(POINTED).and_then(revision).ok_or_else(|| malformed("meta", key))
+}
+
+/// `meta`: returns the key of a part of the changes that a standby has staged. Since format 7.
+pub fn staged(part: u64) -> Vec<u8> {
+    [STAGED, &part.to_be_bytes()].concat()
 }
 
 /// `meta`: returns the range of [`AUTH`], all users and all roles.

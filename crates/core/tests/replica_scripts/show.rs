@@ -202,7 +202,7 @@ fn answer(answer: &Answer) -> String {
             Rejected::MemberNotFound(_) => format!("not found: {rejected}"),
             Rejected::Overloaded(why) => format!("overloaded: {why}"),
             Rejected::Conflict(why) => format!("conflict: {why}"),
-            Rejected::Unhealthy(_) => rejected.to_string(),
+            Rejected::Unhealthy(_) | Rejected::ReadOnly(_) => rejected.to_string(),
         },
     }
 }

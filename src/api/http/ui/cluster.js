@@ -31,6 +31,7 @@ async function runCluster(signal) {
       setStatus($("health"), "bad", error.message);
       // Old numbers would pass for present ones. The links lead to the pages of other members.
       fill($("rates"));
+      fill($("replication"));
       fill(
         $("members"),
         last.members.map((member) => memberCard({ ...member, state: "unknown", error: "" })),
@@ -88,6 +89,33 @@ function drawCluster(overview, samples) {
     rate("Worst fsync", "fsync", showLatency),
   ]);
   update($("members"), overview.members.map(memberCard));
+  update($("replication"), replicationCards(overview.replication));
+}
+
+/** Returns a card for a cluster that is read-only, and none for one that takes writes. */
+function replicationCards(state) {
+  if (!state || state.role === "primary") return [];
+  const problems = [...(state.problems ?? [])];
+  if (state.different_revision) {
+    problems.unshift(`The keys differ from the source's at revision ${state.different_revision}.`);
+  }
+  const ofStandby = () => ({
+    Source: state.source,
+    Lag: state.has_copy
+      ? `${count(state.lag_revisions, "revision")}, ${state.lag_seconds} s`
+      : "first copy",
+    "Equal hashes at": state.equal_revision ?? "–",
+    Promotion: state.promotion ?? "–",
+  });
+  const badge = el(`span.badge.${problems.length ? "bad" : "warn"}`, state.role);
+  const card = el(
+    "article.card",
+    el("div.bar", el("h3.grow", "Read-only"), badge),
+    state.role === "standby" && facts(ofStandby()),
+    state.successor && facts({ Successor: state.successor }),
+    problems.map((problem) => el("p.notice.bad", problem)),
+  );
+  return [set(card, { ariaLabel: "Read-only" })];
 }
 
 /** Replaces only the nodes that differ, so that focus, selection and reading position survive. */

@@ -63,6 +63,7 @@ impl Site {
             feed.clone(),
             Arc::new(move || present.lock().clone()),
             corruption_mark,
+            ReplicationWatch::default(),
             Metrics::new(),
             cancel.clone(),
         );

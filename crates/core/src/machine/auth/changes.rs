@@ -40,7 +40,7 @@ pub enum TokenChange {
 }
 
 /// Records to write, each with its key; `None` deletes the record.
-type Rows = Vec<(Vec<u8>, Option<Vec<u8>>)>;
+pub(super) type Rows = Vec<(Vec<u8>, Option<Vec<u8>>)>;
 
 /// Result of a change that was not refused.
 #[derive(Debug, Default)]

@@ -8,6 +8,7 @@
 //! authenticated at an earlier revision is refused, and can be retried safely.
 
 mod changes;
+mod copying;
 mod ranges;
 mod requests;
 mod shared;
@@ -34,6 +35,7 @@ use ranges::Ranges;
 
 pub use changes::TokenChange;
 pub(super) use changes::change;
+pub(super) use copying::replace;
 pub(super) use requests::check_command;
 pub use shared::SharedAuth;
 
@@ -155,7 +157,7 @@ impl Auth {
     }
 
     /// Returns whether there is anything that a version without users would ignore.
-    pub(super) fn is_used(&self) -> bool {
+    pub fn is_used(&self) -> bool {
         let has_records = !self.users.is_empty() || !self.roles.is_empty();
         self.is_enabled || has_records || self.revision > FIRST_REVISION
     }

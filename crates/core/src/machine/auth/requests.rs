@@ -59,6 +59,7 @@ pub(in crate::machine) fn check_command(
         // Members compact and raise alarms by themselves, without a caller. The member that a client
         // asked has checked the caller too, but may not have known of the latest changes.
         Some(Op::Compact(_) | Op::SetAlarm(_)) if caller.is_some() => Ok(auth.check_admin(caller)?),
+        Some(Op::SetRole(_)) => Ok(auth.check_admin(caller)?),
         _ => Ok(()),
     }
 }

@@ -89,7 +89,7 @@ pub fn import<E: Engine>(
     };
     import.leases(reader)?;
     import.keys(reader)?;
-    import.auth(reader)?;
+    engine.write(auth_records(reader, &mut import.progress)?, false)?;
     if import.imported.detached > 0 {
         import.detach()?;
     }
@@ -110,11 +110,11 @@ struct Import<'a, E> {
 }
 
 /// A key change in the file.
-struct Change {
-    key: Bytes,
-    place: (u64, u32),
+pub(super) struct Change {
+    pub key: Bytes,
+    pub place: (u64, u32),
     /// State after the change; `None` for a deletion.
-    after: Option<KeyRecord>,
+    pub after: Option<KeyRecord>,
 }
 
 impl<E: Engine> Import<'_, E> {
@@ -128,50 +128,6 @@ impl<E: Engine> Import<'_, E> {
                 self.engine.write(std::mem::take(&mut batch), false)?;
                 self.progress.tell()?;
             }
-        }
-        Ok(self.engine.write(batch, false)?)
-    }
-
-    /// Imports users, roles and whether authentication is enabled. Files of clusters that never had
-    /// users leave no records.
-    fn auth(&mut self, reader: &Reader) -> Result<(), BackupError> {
-        let mut batch = Batch::default();
-        for (bucket, prefix) in [(USERS, keys::AUTH_USERS), (ROLES, keys::AUTH_ROLES)] {
-            for pair in reader.iter(bucket)?.into_iter().flatten() {
-                let (name, value) = pair?;
-                let at = |why: &dyn std::fmt::Display| {
-                    let (bucket, name) = (bucket.escape_ascii(), name.escape_ascii());
-                    damaged(&format!("record \"{name}\" of {bucket} {why}"))
-                };
-                if name.is_empty() || std::str::from_utf8(&name).is_err() {
-                    return Err(at(&"has no valid name"));
-                }
-                let record = if bucket == USERS {
-                    let mut user = User::decode(&value[..]).map_err(|cause| at(&cause))?;
-                    // Roles are looked up with a binary search.
-                    user.roles.sort_unstable();
-                    user.roles.dedup();
-                    user.encode_to_vec()
-                } else {
-                    Role::decode(&value[..]).map_err(|cause| at(&cause))?.encode_to_vec()
-                };
-                batch.put(Family::Meta, [prefix, &name].concat(), record);
-                self.progress.step()?;
-            }
-        }
-        let mut state = AuthState { enabled: false, revision: 1 };
-        for pair in reader.iter(AUTH)?.into_iter().flatten() {
-            let (key, value) = pair?;
-            if key[..] == *AUTH_ENABLED {
-                state.enabled = value.iter().any(|&byte| byte != 0);
-            } else if key[..] == *AUTH_REVISION {
-                let revision = <[u8; 8]>::try_from(&value[..]);
-                let revision = revision.map_err(|_| damaged("the auth revision is no number"))?;
-                state.revision = u64::from_be_bytes(revision).clamp(1, record::MAX_REVISION);
-            }
-        }
-        if state.enabled || state.revision > 1 || !batch.is_empty() {
-            batch.put(Family::Meta, keys::AUTH, state.encode_to_vec());
         }
         Ok(self.engine.write(batch, false)?)
     }
@@ -190,7 +146,7 @@ impl<E: Engine> Import<'_, E> {
                 let pair = pair?;
                 records += 1;
                 bytes += pair.0.len() + pair.1.len();
-                if let Some(change) = self.change(&pair)? {
+                if let Some(change) = decode_change(&pair, &mut self.last)? {
                     self.apply(&mut writes, change)?;
                 }
                 self.progress.step()?;
@@ -199,46 +155,6 @@ impl<E: Engine> Import<'_, E> {
             self.engine.write(batch, false)?;
         }
         Ok(())
-    }
-
-    /// Checks and decodes a record of the file. Returns `None` for a record without a key, which
-    /// some tools write to raise the revision.
-    fn change(&mut self, (key, value): &Pair) -> Result<Option<Change>, BackupError> {
-        let (place, is_deletion) = record::place(key)
-            .ok_or_else(|| damaged(&format!("key \"{}\" is not a revision", key.escape_ascii())))?;
-        let (revision, sub) = place;
-        let at = |what: &str| damaged(&format!("the change at revision {revision}.{sub} {what}"));
-        if place <= self.last {
-            return Err(at("occurs twice"));
-        }
-        self.last = place;
-        if value.is_empty() {
-            return Ok(None);
-        }
-        // Copies the value, because a slice would keep its whole page in memory.
-        let found = KeyValue::decode(Bytes::copy_from_slice(value))
-            .map_err(|cause| at(&format!("cannot be decoded: {cause}")))?;
-        if found.key.is_empty() {
-            return Err(at("has no key"));
-        }
-        if is_deletion {
-            return Ok(Some(Change { key: found.key, place, after: None }));
-        }
-        let created = u64::try_from(found.create_revision).ok().filter(|&it| it <= revision);
-        let version = u64::try_from(found.version).ok();
-        // The version increases by at most one with each revision.
-        let version = version.filter(|it| (1..=record::MAX_REVISION).contains(it));
-        let (Some(create_revision), Some(version)) = (created, version) else {
-            return Err(at("has an invalid version or create revision"));
-        };
-        if u64::try_from(found.mod_revision) != Ok(revision) {
-            return Err(at(&format!("is stored with another revision, {}", found.mod_revision)));
-        }
-        let (lease, value) = (found.lease, found.value);
-        let mod_revision = revision;
-        let after =
-            KeyRecord { create_revision, mod_revision, version, lease, value, sub, changes: 0 };
-        Ok(Some(Change { key: found.key, place, after: Some(after) }))
     }
 
     fn apply(&mut self, writes: &mut Writes<'_, E>, change: Change) -> Result<(), BackupError> {
@@ -302,6 +218,95 @@ impl<E: Engine> Import<'_, E> {
         }
         Ok(self.engine.write(batch, false)?)
     }
+}
+
+/// Returns the records of users and roles, and of whether authentication is enabled. Files of
+/// clusters that never had users leave none.
+pub(super) fn auth_records(
+    reader: &Reader,
+    progress: &mut Progress<'_>,
+) -> Result<Batch, BackupError> {
+    let mut batch = Batch::default();
+    for (bucket, prefix) in [(USERS, keys::AUTH_USERS), (ROLES, keys::AUTH_ROLES)] {
+        for pair in reader.iter(bucket)?.into_iter().flatten() {
+            let (name, value) = pair?;
+            let at = |why: &dyn std::fmt::Display| {
+                let (bucket, name) = (bucket.escape_ascii(), name.escape_ascii());
+                damaged(&format!("record \"{name}\" of {bucket} {why}"))
+            };
+            if name.is_empty() || std::str::from_utf8(&name).is_err() {
+                return Err(at(&"has no valid name"));
+            }
+            let record = if bucket == USERS {
+                let mut user = User::decode(&value[..]).map_err(|cause| at(&cause))?;
+                // Roles are looked up with a binary search.
+                user.roles.sort_unstable();
+                user.roles.dedup();
+                user.encode_to_vec()
+            } else {
+                Role::decode(&value[..]).map_err(|cause| at(&cause))?.encode_to_vec()
+            };
+            batch.put(Family::Meta, [prefix, &name].concat(), record);
+            progress.step()?;
+        }
+    }
+    let mut state = AuthState { enabled: false, revision: 1 };
+    for pair in reader.iter(AUTH)?.into_iter().flatten() {
+        let (key, value) = pair?;
+        if key[..] == *AUTH_ENABLED {
+            state.enabled = value.iter().any(|&byte| byte != 0);
+        } else if key[..] == *AUTH_REVISION {
+            let revision = <[u8; 8]>::try_from(&value[..]);
+            let revision = revision.map_err(|_| damaged("the auth revision is no number"))?;
+            state.revision = u64::from_be_bytes(revision).clamp(1, record::MAX_REVISION);
+        }
+    }
+    if state.enabled || state.revision > 1 || !batch.is_empty() {
+        batch.put(Family::Meta, keys::AUTH, state.encode_to_vec());
+    }
+    Ok(batch)
+}
+
+/// Checks and decodes a record of the file. Returns `None` for a record without a key, which
+/// some tools write to raise the revision. `last` is the position of the previous record.
+pub(super) fn decode_change(
+    (key, value): &Pair,
+    last: &mut (u64, u32),
+) -> Result<Option<Change>, BackupError> {
+    let (place, is_deletion) = record::place(key)
+        .ok_or_else(|| damaged(&format!("key \"{}\" is not a revision", key.escape_ascii())))?;
+    let (revision, sub) = place;
+    let at = |what: &str| damaged(&format!("the change at revision {revision}.{sub} {what}"));
+    if place <= *last {
+        return Err(at("occurs twice"));
+    }
+    *last = place;
+    if value.is_empty() {
+        return Ok(None);
+    }
+    // Copies the value, because a slice would keep its whole page in memory.
+    let found = KeyValue::decode(Bytes::copy_from_slice(value))
+        .map_err(|cause| at(&format!("cannot be decoded: {cause}")))?;
+    if found.key.is_empty() {
+        return Err(at("has no key"));
+    }
+    if is_deletion {
+        return Ok(Some(Change { key: found.key, place, after: None }));
+    }
+    let created = u64::try_from(found.create_revision).ok().filter(|&it| it <= revision);
+    let version = u64::try_from(found.version).ok();
+    // The version increases by at most one with each revision.
+    let version = version.filter(|it| (1..=record::MAX_REVISION).contains(it));
+    let (Some(create_revision), Some(version)) = (created, version) else {
+        return Err(at("has an invalid version or create revision"));
+    };
+    if u64::try_from(found.mod_revision) != Ok(revision) {
+        return Err(at(&format!("is stored with another revision, {}", found.mod_revision)));
+    }
+    let (lease, value) = (found.lease, found.value);
+    let mod_revision = revision;
+    let after = KeyRecord { create_revision, mod_revision, version, lease, value, sub, changes: 0 };
+    Ok(Some(Change { key: found.key, place, after: Some(after) }))
 }
 
 /// Returns whether a key can be attached to this lease. The id 0 means no lease and is always

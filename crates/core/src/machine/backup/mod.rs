@@ -7,6 +7,7 @@
 
 mod checksum;
 mod contents;
+mod delta;
 mod export;
 mod import;
 mod record;
@@ -17,6 +18,7 @@ use crate::{error::Fatal, storage::bolt};
 
 pub(super) use checksum::checksum;
 pub use contents::Contents;
+pub use delta::{Delta, read_users};
 pub use export::Exported;
 pub(super) use export::export;
 pub use import::{Imported, Revisions, import};

@@ -1,9 +1,12 @@
-//! Executes deferred deletions.
+//! Executes deferred deletions, and the installation of staged changes.
 
 use super::StateMachine;
 use crate::{
     error::Fatal,
-    machine::deletions::{self, Size},
+    machine::{
+        deletions::{self, Size},
+        replication::installation,
+    },
     proto::AppliedState,
     storage::Engine,
 };
@@ -33,6 +36,18 @@ impl<E: Engine> StateMachine<E> {
         mut applied: AppliedState,
     ) -> Result<AppliedState, Fatal> {
         while applied.deleting {
+            if let Some(installation) = installation::load(self.engine())? {
+                let (batch, after) = installation::step(
+                    self.store.whole(),
+                    self.range_counts(),
+                    applied,
+                    installation,
+                    self.at_once,
+                )?;
+                self.store.write(batch, self.point_from(), false)?;
+                applied = after;
+                continue;
+            }
             let (batch, after) = deletions::step(
                 self.store.whole(),
                 self.range_counts(),

@@ -19,7 +19,7 @@ use crate::{
     },
     proto::{
         Alarms, ChangeAuth, Command, GrantToken, LogPosition, Members, Outcome, Payload, Refused,
-        RequestId, SetAlarm, Unit,
+        Replication, RequestId, SetAlarm, Unit,
         command::Op,
         etcdserverpb::{AlarmMember, AlarmType, DeleteRangeRequest, PutRequest, TxnRequest},
         outcome::Result as Is,
@@ -64,6 +64,10 @@ pub(super) struct Step<'a, E> {
     pub members: Option<Members>,
     /// Alarms after the entries so far, if they changed.
     pub alarms: Option<Alarms>,
+    /// Replication record after the entries so far, if it changed.
+    pub replication: Option<Replication>,
+    /// Revision of a compaction that passes revisions which this store never had, if there was one.
+    pub gap_until: Option<u64>,
     /// Users and roles before the next command.
     pub present_auth: Arc<Auth>,
     /// Users and roles after the entries so far, if they changed.
@@ -89,6 +93,8 @@ impl<'a, E: Engine> Step<'a, E> {
             position: machine.position(),
             members: None,
             alarms: None,
+            replication: None,
+            gap_until: None,
             present_auth: machine.auth(),
             auth: None,
             tokens: Vec::new(),
@@ -185,9 +191,13 @@ impl<'a, E: Engine> Step<'a, E> {
     /// Executes a command of a normal entry. A refused command changes nothing.
     fn command(&mut self, command: &Command) -> Stopped<Outcome> {
         let LogPosition { index, term } = self.position;
+        let is_read_only = self.replication().is_read_only();
         let writes = &mut self.writes;
         let attached = |lease, from: &[u8]| writes.first_attached(lease, from);
         auth::check_command(self.auth.as_ref().unwrap_or(&self.present_auth), command, &attached)?;
+        if is_read_only && command.op.as_ref().is_some_and(command::is_write) {
+            return Err(Refused::ReadOnly.into());
+        }
         let ruling = match &command.op {
             Some(Op::Put(put)) => {
                 self.check_space()?;
@@ -216,6 +226,8 @@ impl<'a, E: Engine> Step<'a, E> {
             }
             Some(Op::ChangeAuth(change)) => return self.change_auth(command, change),
             Some(Op::GrantToken(grant)) => return self.grant_token(grant),
+            Some(Op::Replicate(replicate)) => return self.replicate(replicate),
+            Some(Op::SetRole(request)) => return self.set_role(request),
             Some(Op::BindIncarnation(bind)) => members::bind_incarnation(self.members(), bind),
             Some(Op::SetClientUrl(set)) => members::set_client_url(self.members(), set),
             Some(Op::PublishMember(publish)) => members::publish(self.members(), publish),
@@ -285,7 +297,7 @@ impl<'a, E: Engine> Step<'a, E> {
         Ok(answer(Is::Done(Unit {})))
     }
 
-    fn set_alarm(&mut self, set: &SetAlarm) -> Outcome {
+    pub fn set_alarm(&mut self, set: &SetAlarm) -> Outcome {
         let mut changed = Alarms::default();
         if let Some(alarms) = alarms::set(self.alarms(), set) {
             self.alarms = Some(alarms);
@@ -294,7 +306,7 @@ impl<'a, E: Engine> Step<'a, E> {
         answer(Is::Alarms(changed))
     }
 
-    fn check_space(&self) -> Result<(), Refused> {
+    pub fn check_space(&self) -> Result<(), Refused> {
         if alarms::is_raised(self.alarms(), AlarmType::Nospace) && !mutant!(IgnoreNoSpace) {
             Err(Refused::NoSpace)
         } else {
@@ -325,7 +337,7 @@ impl<'a, E: Engine> Step<'a, E> {
         self.members.as_ref().unwrap_or(&self.machine.members)
     }
 
-    fn auth(&self) -> &Auth {
+    pub fn auth(&self) -> &Auth {
         self.auth.as_ref().unwrap_or(&self.present_auth)
     }
 

@@ -8,8 +8,8 @@ use prost::Message;
 use crate::{
     error::Fatal,
     proto::{
-        Alarms, AppliedState, Change, Deletions, KeptChanges, KeyRecord, LeaseRecord, LogPosition,
-        Members, Tombstone,
+        Alarms, AppliedState, Change, CopiedChanges, Deletions, Installation, KeptChanges,
+        KeyRecord, LeaseRecord, LogPosition, Members, Replication, Tombstone,
     },
     storage::{Family, KeyBounds, Reader, keys},
 };
@@ -76,6 +76,32 @@ impl Record for Deletions {
     }
 }
 
+impl Record for Replication {
+    fn is_possible(&self) -> bool {
+        are_possible(&[self.promotions, self.attempts])
+    }
+}
+
+impl Record for Installation {
+    fn is_possible(&self) -> bool {
+        self.install.is_some_and(|install| {
+            are_possible(&[install.revision, install.parts])
+                && install.compacted <= install.revision
+        })
+    }
+}
+
+impl Record for CopiedChanges {
+    fn is_possible(&self) -> bool {
+        self.changes.iter().all(|change| {
+            are_possible(&[change.revision, change.version])
+                && !change.key.is_empty()
+                && change.revision > self.after
+                && change.create_revision <= change.revision
+        })
+    }
+}
+
 impl Record for Members {
     fn is_possible(&self) -> bool {
         true
@@ -122,6 +148,11 @@ pub(in crate::machine) fn damaged(family: Family, key: &[u8], why: &dyn fmt::Dis
 pub(in crate::machine) fn applied(reader: &impl Reader) -> Result<AppliedState, Fatal> {
     let applied = read(reader, Family::Meta, keys::APPLIED)?;
     Ok(applied.unwrap_or(AppliedState { revision: FIRST_REVISION, ..AppliedState::default() }))
+}
+
+/// Returns the replication record of the database; the default if it was never read-only.
+pub(in crate::machine) fn replication(reader: &impl Reader) -> Result<Replication, Fatal> {
+    Ok(read(reader, Family::Meta, keys::REPLICATION)?.unwrap_or_default())
 }
 
 /// Returns the members that the database has stored; none if it is empty.

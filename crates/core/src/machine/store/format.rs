@@ -3,7 +3,7 @@
 use crate::{
     error::Fatal,
     storage::{Batch, Family, Reader, keys},
-    version::{self, APART, AUTH, KEY_INDEX, POINTERS, PROTOCOL, STEPS},
+    version::{self, APART, AUTH, KEY_INDEX, POINTERS, PROTOCOL, REPLICATION, STEPS},
 };
 
 /// First format in which changes reference the previous state of their key instead of copying it.
@@ -20,6 +20,9 @@ pub(in crate::machine) const WITH_AUTH: u32 = 5;
 
 /// First format with a key index.
 pub(in crate::machine) const INDEXED: u32 = 6;
+
+/// First format in which a cluster may be read-only.
+const WITH_REPLICATION: u32 = 7;
 
 /// Returns the format version that a state database has stored, if any.
 ///
@@ -43,7 +46,8 @@ pub(in crate::machine) const fn since(protocol: u32) -> u32 {
         POINTERS..STEPS => POINTED,
         STEPS..AUTH => STEPPED,
         AUTH..KEY_INDEX => WITH_AUTH,
-        KEY_INDEX.. => INDEXED,
+        KEY_INDEX..REPLICATION => INDEXED,
+        REPLICATION.. => WITH_REPLICATION,
     }
 }
 
@@ -56,7 +60,8 @@ pub(in crate::machine) const fn protocol_of(format: u32) -> u32 {
         POINTED => POINTERS,
         STEPPED => STEPS,
         WITH_AUTH => AUTH,
-        INDEXED.. => KEY_INDEX,
+        INDEXED => KEY_INDEX,
+        WITH_REPLICATION.. => REPLICATION,
     }
 }
 

@@ -22,6 +22,9 @@ pub(in crate::machine) struct SeqLock {
     count: AtomicU64,
     revision: AtomicU64,
     compacted: AtomicU64,
+    /// Revision of the last compaction that passed revisions which this store never had. No watch
+    /// may read the history before it, even if that is retained.
+    gap_until: AtomicU64,
     /// Whether the state machine is writing several batches that become visible together.
     is_in_steps: AtomicBool,
     /// Whether the writer is gone.
@@ -56,7 +59,20 @@ impl SeqLock {
         let (revision, compacted) = (AtomicU64::new(revision), AtomicU64::new(compacted));
         let (count, is_in_steps) = (AtomicU64::new(0), AtomicBool::new(false));
         let (is_over, steps_ended) = Default::default();
-        Self { count, revision, compacted, is_in_steps, is_over, steps_ended }
+        let gap_until = AtomicU64::new(0);
+        Self { count, revision, compacted, gap_until, is_in_steps, is_over, steps_ended }
+    }
+
+    /// Announces a compaction at this revision, before which the history will have a gap. Call this
+    /// before the compaction is written.
+    pub fn announce_gap(&self, until: u64) {
+        self.gap_until.fetch_max(until, Ordering::SeqCst);
+    }
+
+    /// Returns the revision from which on the history has no gap, in a database snapshot that is
+    /// compacted at this revision.
+    pub fn complete_from(&self, compacted: u64) -> u64 {
+        self.gap_until.load(Ordering::SeqCst).min(compacted)
     }
 
     /// Begins a batch. Without a matching [`end`](Self::end), because the write failed, every later

@@ -11,6 +11,7 @@ mod members;
 mod pointers;
 mod range;
 mod replay;
+mod replication;
 mod state;
 mod support;
 

@@ -50,7 +50,16 @@ impl Reader {
     /// says; [`Error::Io`] if it cannot be read.
     pub fn open(path: &Path) -> Result<Self, Error> {
         let failed = |cause| Error::Io(format!("open {}", path.display()), cause);
-        let file = File::open(path).map_err(failed)?;
+        Self::from_file(File::open(path).map_err(failed)?, path)
+    }
+
+    /// Like [`Reader::open`], for an open file. `path` only names it in errors.
+    ///
+    /// # Errors
+    ///
+    /// As [`Reader::open`].
+    pub fn from_file(file: File, path: &Path) -> Result<Self, Error> {
+        let failed = |cause| Error::Io(format!("open {}", path.display()), cause);
         let len = file.metadata().map_err(failed)?.len();
         let meta = find_meta(&file, len).map_err(|problem| match problem {
             MetaProblem::Io(cause) => failed(cause),

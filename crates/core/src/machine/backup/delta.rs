@@ -1,0 +1,188 @@
+//! The changes that bring a standby from its revision to that of a snapshot file of its source.
+//!
+//! The standby's history is a prefix of the source's. So it lacks only the file's later records,
+//! and the deletions that the source has compacted away. Those show as keys that the file lacks.
+
+use std::{io, path::Path};
+
+use bytes::Bytes;
+
+use super::{
+    BackupError, Contents, KEY, Progress,
+    import::{Change, auth_records, decode_change},
+    scratch_failed,
+};
+use crate::{
+    machine::{Auth, View},
+    proto::{CopiedChange, Users, etcdserverpb::RangeRequest},
+    storage::{Engine, Sorted, Sorter, bolt::Reader, memory::MemoryEngine},
+};
+
+/// First position, within their revision, of the deletions of vanished keys. No revision has so
+/// many changes of its own.
+const FIRST_VANISHED_SUB: u32 = 1 << 31;
+
+/// Difference between a standby and a snapshot file.
+pub struct Delta {
+    /// Revision of the standby.
+    pub after: u64,
+    /// Revision of the file.
+    pub revision: u64,
+    /// Last compacted revision of the file, or 0.
+    pub compacted: u64,
+    /// Whether the file is of another history than the standby's, as far as one record tells.
+    pub has_diverged: bool,
+    /// Keys of the standby of which the file has no trace.
+    vanished: Sorted,
+}
+
+impl Delta {
+    /// Reads a whole file, and the keys of the standby. Sorts keys in unlinked files in the
+    /// directory `scratch`.
+    ///
+    /// # Errors
+    /// When the file is damaged or older than the standby, or when the disk fails.
+    pub fn new<E: Engine>(
+        reader: &Reader,
+        view: &View<E>,
+        scratch: &Path,
+    ) -> Result<Self, BackupError> {
+        let after = view.revision()?;
+        let contents = Contents::read(reader, &mut |_| Ok(()))?;
+        let revision = contents.revision();
+        if revision < after {
+            return Err(BackupError::Unfit(format!(
+                "the snapshot has revision {revision}, and the standby is already at {after}"
+            )));
+        }
+        let mut vanished = Sorter::new(scratch);
+        // Without a later compaction, the file has every deletion. The first revision has no keys.
+        if contents.compacted > after && after > 1 && !mutant!(KeepVanishedKeys) {
+            let known = keys_until(reader, contents.compacted, scratch)?;
+            find_vanished(view, known, &mut vanished)?;
+        }
+        let vanished = vanished.finish().map_err(scratch_failed)?;
+        let has_diverged = lacks_last_record(reader, view, after)?;
+        Ok(Self { after, revision, compacted: contents.compacted, has_diverged, vanished })
+    }
+
+    /// Returns the changes to apply, in an order that is ascending for each key.
+    ///
+    /// # Errors
+    /// When the file is damaged or the disk fails, here or in any item.
+    pub fn changes(
+        self,
+        reader: &Reader,
+    ) -> Result<impl Iterator<Item = Result<CopiedChange, BackupError>>, BackupError> {
+        let Self { after, vanished, .. } = self;
+        // The true revisions of these deletions are unknown. They are compacted away, so any that
+        // hides them from readers of the former revision will do.
+        let deletions = vanished.zip(FIRST_VANISHED_SUB..=u32::MAX).map(move |(pair, sub)| {
+            let (key, _) = pair.map_err(scratch_failed)?;
+            Ok(CopiedChange { key, revision: after + 1, sub, ..CopiedChange::default() })
+        });
+        let is_known =
+            move |found: &Result<Change, _>| matches!(found, Ok(it) if it.place.0 <= after);
+        let later = records(reader)?.skip_while(is_known).map(|found| found.map(copied));
+        Ok(deletions.chain(later))
+    }
+}
+
+/// Returns the users and roles in a snapshot file.
+///
+/// # Errors
+/// When the file is damaged or cannot be read.
+pub fn read_users(reader: &Reader) -> Result<Users, BackupError> {
+    let records = MemoryEngine::new();
+    records.write(auth_records(reader, &mut Progress::new(&mut |_| Ok(())))?, false)?;
+    Ok(Auth::load(&records)?.export())
+}
+
+/// Returns the key changes in a file, ascending by position.
+fn records(
+    reader: &Reader,
+) -> Result<impl Iterator<Item = Result<Change, BackupError>>, BackupError> {
+    let mut last = (0, 0);
+    let pairs = reader.iter(KEY)?.into_iter().flatten();
+    let decoded = pairs.map(move |pair| decode_change(&pair?, &mut last));
+    Ok(decoded.filter_map(Result::transpose))
+}
+
+fn copied(Change { key, place: (revision, sub), after }: Change) -> CopiedChange {
+    let record = after.unwrap_or_default();
+    CopiedChange {
+        key,
+        revision,
+        sub,
+        version: record.version,
+        create_revision: record.create_revision,
+        lease: record.lease,
+        value: record.value,
+    }
+}
+
+/// Returns whether a standby at the revision `after` lacks the file's last record up to there. No
+/// compaction removes a later record of the same key first.
+fn lacks_last_record<E: Engine>(
+    reader: &Reader,
+    view: &View<E>,
+    after: u64,
+) -> Result<bool, BackupError> {
+    let mut last = None;
+    for found in records(reader)? {
+        let change = found?;
+        if change.place.0 > after {
+            break;
+        }
+        last = Some(change);
+    }
+    let Some(Change { key, place, after: theirs }) = last else { return Ok(false) };
+    let own = view.get(&key)?.map(|record| (record.mod_revision, record.value));
+    Ok(own != theirs.map(|record| (place.0, record.value)))
+}
+
+/// Returns the keys that have a record in the file up to a revision, ascending.
+fn keys_until(reader: &Reader, revision: u64, scratch: &Path) -> Result<Sorted, BackupError> {
+    let mut sorter = Sorter::new(scratch);
+    for found in records(reader)? {
+        let Change { key, place, .. } = found?;
+        if place.0 > revision {
+            break;
+        }
+        // A copy, because the key shares its buffer with the value.
+        sorter.push(Bytes::copy_from_slice(&key), Bytes::new()).map_err(scratch_failed)?;
+    }
+    sorter.finish().map_err(scratch_failed)
+}
+
+/// Adds the keys of the standby that are not among the `known` ones.
+fn find_vanished<E: Engine>(
+    view: &View<E>,
+    known: Sorted,
+    vanished: &mut Sorter,
+) -> Result<(), BackupError> {
+    let mut known = known.peekable();
+    let mut examine = |key: &[u8]| -> io::Result<()> {
+        while let Some(passed) = known.next_if(|next| !matches!(next, Ok((it, _)) if **it >= *key))
+        {
+            passed?;
+        }
+        if matches!(known.peek(), Some(Ok((next, _))) if **next == *key) {
+            return Ok(());
+        }
+        vanished.push(Bytes::copy_from_slice(key), Bytes::new())
+    };
+    let everything = RangeRequest {
+        key: "\0".into(),
+        range_end: "\0".into(),
+        keys_only: true,
+        ..RangeRequest::default()
+    };
+    let mut result = Ok(());
+    let streamed = view.stream(&everything, &mut |pair| {
+        result = examine(pair.key);
+        result.is_ok()
+    })?;
+    streamed.map_err(|why| BackupError::Unfit(format!("the keys cannot be read: {why:?}")))?;
+    result.map_err(scratch_failed)
+}

@@ -1,0 +1,111 @@
+//! An etcd that the playground's cluster follows, and the move from it.
+
+use std::{
+    fs::File,
+    os::unix::process::CommandExt as _,
+    path::Path,
+    process::{Child, Command, Stdio},
+    time::Instant,
+};
+
+use metastore_client::{Access, Client, Mode};
+use tokio::time::sleep;
+
+use super::{PATIENCE, POLL, refused, relay::free_port};
+use crate::{
+    error::Fatal,
+    proto::{
+        Replication, SetRole, StandbyQuery, StandbyStatus, promotion::Step, set_role::Request,
+    },
+};
+
+/// The `etcd` on the `PATH`, as a cluster of one. Dropping it kills the process.
+pub struct Etcd {
+    pub url: String,
+    child: Child,
+}
+
+impl Etcd {
+    /// Starts the process, with its data and its log in a directory.
+    pub fn spawn(dir: &Path) -> Result<Self, Fatal> {
+        let new_url = || {
+            let port = free_port().map_err(refused("find a free port"))?;
+            Ok::<_, Fatal>(format!("http://127.0.0.1:{port}"))
+        };
+        let url = new_url()?;
+        let peer_url = new_url()?;
+        let log = File::create(dir.join("etcd.log")).map_err(refused("write etcd's log"))?;
+        let mut command = Command::new("etcd");
+        command.arg("--data-dir").arg(dir.join("etcd"));
+        command.args(["--listen-client-urls", &url, "--advertise-client-urls", &url]);
+        command.args(["--listen-peer-urls", &peer_url, "--initial-advertise-peer-urls", &peer_url]);
+        command.arg(format!("--initial-cluster=default={peer_url}"));
+        // They could make it join a real cluster.
+        for (name, _) in std::env::vars_os() {
+            if name.as_encoded_bytes().starts_with(b"ETCD_") || name == "NOTIFY_SOCKET" {
+                command.env_remove(name);
+            }
+        }
+        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).process_group(0);
+        #[cfg(target_os = "linux")]
+        super::member::end_with_this_thread(&mut command);
+        let child = command.spawn().map_err(|cause| {
+            Fatal::new(
+                format!("cannot start etcd: {cause}"),
+                "install it, or leave out --from-etcd",
+            )
+        })?;
+        Ok(Self { url, child })
+    }
+
+    /// Promotes the standby with these members, and stops this etcd when its turn has come.
+    pub async fn hand_over_to(&mut self, urls: &[String]) -> Result<(), Fatal> {
+        let failed = |error: metastore_client::Error| Fatal::new(error.what, error.remedy);
+        let mut client = Client::new(urls, Access::default(), PATIENCE).map_err(failed)?;
+        let begun = Instant::now();
+        let mut shown = None;
+        while begun.elapsed() < PATIENCE {
+            let state = describe(&mut client).await.map_err(failed)?;
+            let step = state.step();
+            let Some(following) = state.following else {
+                say!("metastore has taken over, at the same revision");
+                return Ok(());
+            };
+            match (step, shown) {
+                (Step::None, Some(_)) => {
+                    return Err(Fatal::new(following.abort_reason, "try again"));
+                }
+                (Step::None, None) if following.has_copy => {
+                    let promote = SetRole { request: Some(Request::Promote(true)) };
+                    let asked = client.call(Mode::Write, "metastore.v1.Standby/Change", promote);
+                    let () = asked.await.map_err(failed)?;
+                    shown = Some(Step::None);
+                }
+                (Step::None, None) => {}
+                (Step::Stopping, _) if shown.replace(step) != Some(step) => {
+                    say!("etcd is fenced, and all is copied: stopping etcd");
+                    self.kill();
+                }
+                _ => shown = Some(step),
+            }
+            sleep(POLL).await;
+        }
+        Err(Fatal::new("the move has not ended", "`metastore follow status` shows why"))
+    }
+
+    fn kill(&mut self) {
+        let _has_ended = self.child.kill().and_then(|()| self.child.wait());
+    }
+}
+
+impl Drop for Etcd {
+    fn drop(&mut self) {
+        self.kill();
+    }
+}
+
+async fn describe(client: &mut Client) -> Result<Replication, metastore_client::Error> {
+    let status: StandbyStatus =
+        client.call(Mode::Read, "metastore.v1.Standby/Describe", StandbyQuery {}).await?;
+    Ok(status.replication.unwrap_or_default())
+}
