@@ -27,6 +27,8 @@ mod peer_certificate;
 mod replica_scripts;
 #[path = "../../crates/core/tests/sim/main.rs"]
 mod simulator;
+#[path = "../../crates/core/tests/standby/main.rs"]
+mod standby;
 #[path = "../users.rs"]
 mod users;
 
@@ -83,10 +85,11 @@ enum Check {
     OwnWrites,
     Users,
     PeerCertificate,
+    Standby,
 }
 
 impl Check {
-    const ALL: [Self; 12] = [
+    const ALL: [Self; 13] = [
         Self::Simulator,
         Self::Lifecycle,
         Self::Healing,
@@ -99,6 +102,7 @@ impl Check {
         Self::OwnWrites,
         Self::Users,
         Self::PeerCertificate,
+        Self::Standby,
     ];
 
     /// Returns the name or prefix of the tests to run from this binary.
@@ -116,6 +120,7 @@ impl Check {
             Self::OwnWrites => "own_writes::",
             Self::Users => "users::",
             Self::PeerCertificate => "peer_certificate::",
+            Self::Standby => "standby::",
         }
     }
 
@@ -133,6 +138,7 @@ impl Check {
             Self::OwnWrites => "own_writes",
             Self::Users => "users",
             Self::PeerCertificate => "peer_certificate",
+            Self::Standby => "standby",
         }
     }
 
@@ -200,6 +206,13 @@ impl Check {
             Mutant::AdmitAnonymousPeer
             | Mutant::TrustEveryIssuer
             | Mutant::KeepRevokedConnections => Self::PeerCertificate,
+            Mutant::ApplyRevisionTwice
+            | Mutant::StandbyEndsLease
+            | Mutant::PromoteBeforeFence
+            | Mutant::ForceReusesRevisions
+            | Mutant::ResumeAtNext
+            | Mutant::KeepVanishedKeys
+            | Mutant::CopyBeforeUsers => Self::Standby,
             Mutant::AcceptWrongIncarnation => Self::Directory,
             _ => Self::Simulator,
         }
