@@ -17,6 +17,7 @@ mod playground;
 mod revision;
 mod secure_commands;
 mod snapshot;
+mod standby;
 mod start_errors;
 mod tls;
 
