@@ -58,7 +58,7 @@ export PROTOC ?= /opt/homebrew/opt/protobuf@21/bin/protoc
 endif
 endif
 
-.PHONY: help run cluster build release test suites clients statements corners kubernetes manifests products verify lint audit fix sim lifecycle mutants bench scale chaos powercut diskfaults upgrade fixtures abuse fuzz clean deps
+.PHONY: help run cluster build release test suites clients statements corners kubernetes manifests products migrate verify lint audit fix sim lifecycle mutants bench scale chaos powercut diskfaults upgrade fixtures abuse fuzz clean deps
 
 help: ## list all targets
 	@grep -E '^[a-z]+:.*##' Makefile | sed 's/:.*## /	/' | expand -t 10
@@ -118,6 +118,11 @@ products: build ## run Kubernetes' API server, Patroni and kubeadm's pod on meta
 	tests/products/apiserver.sh "$(abspath $(BINARY))" "$(abspath $(TARGET_DIR))/products"
 	tests/products/patroni.sh "$(abspath $(BINARY))" "$(abspath $(TARGET_DIR))/products"
 	tests/products/kubeadm.sh "$(abspath $(BINARY))" "$(abspath $(TARGET_DIR))/products"
+
+migrate: build ## move from a live etcd under Kubernetes' API server, Patroni and a lock (ETCD=3.7.5 builds one)
+	etcd=$(ETCD_PROGRAM) && for test in kubernetes patroni; do \
+		tests/products/move_$$test.sh "$(abspath $(BINARY))" "$(abspath $(TARGET_DIR))/products" \
+			"$$etcd" || exit; done
 
 verify: deps ## check formatting, lints and documentation
 	@scripts/deps.sh lint

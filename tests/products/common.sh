@@ -4,6 +4,8 @@ set -euo pipefail
 
 program=$1
 products=$2
+# shellcheck disable=SC2034 # the tests read it
+scripts=$(cd "$(dirname "$0")" && pwd)
 work=$(mktemp -d)
 cd "$work"
 ln -s "$program" etcd
