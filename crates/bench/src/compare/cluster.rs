@@ -75,6 +75,8 @@ pub struct Setup {
     pub memory: Option<u64>,
     /// Election timeout, instead of the default.
     pub election_timeout: Option<Duration>,
+    /// Client URL of a source, of which the members of metastore are a standby.
+    pub follow: Option<String>,
     /// Directory in which the members' logs outlive the cluster.
     pub logs: Option<PathBuf>,
 }
@@ -428,6 +430,7 @@ impl Cluster {
         if let Some(timeout) = self.setup.election_timeout {
             command.args(["--election-timeout", &timeout.as_millis().to_string()]);
         }
+        command.args(self.setup.follow.iter().flat_map(|url| ["--follow", url]));
         // A variable, so that versions without the option can be measured too.
         command.envs(self.budget(member).map(|bytes| ("METASTORE_MEMORY", bytes.to_string())));
         if let Some(cgroup) = &member.cgroup {
@@ -479,6 +482,11 @@ impl Cluster {
     /// Returns a member's client URL.
     pub fn endpoint(&self, at: usize) -> String {
         self.url(self.members[at].client)
+    }
+
+    /// Returns the address of a member's client port.
+    pub fn client_address(&self, at: usize) -> SocketAddr {
+        self.members[at].client
     }
 
     /// Returns the number of a member's syncs since its start; 0 unless they are delayed.

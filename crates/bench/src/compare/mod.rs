@@ -103,8 +103,8 @@ pub struct Options {
     pub seconds: u64,
 
     /// Run only the rows whose names contain this, or one of several texts separated by |: loads
-    /// or the name of one, failover, freeze, rtt 50 ms, rtt 5 ms, slowdisk, idle, threads, written,
-    /// big [default: all but big].
+    /// or the name of one, failover, freeze, rtt 50 ms, rtt 5 ms, slowdisk, standby, idle, threads,
+    /// written, big [default: all but big].
     #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
     pub only: String,
 

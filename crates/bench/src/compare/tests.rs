@@ -49,10 +49,11 @@ fn scale_loses_no_watch_while_members_are_restarted_and_replaced() {
 
 #[test]
 fn delays_reach_the_members() {
-    let Some(output) = quick(&["--only", "rtt 50|slowdisk"]) else { return };
+    let Some(output) = quick(&["--only", "rtt 50|slowdisk|standby"]) else { return };
     // No machine can be faster than the delays.
     assert!(value(&output, "put, 200 a second at the leader | ms, median") >= 50.0, "{output}");
     assert!(value(&output, "put, 1 client | ms, median") >= 5.0, "{output}");
+    assert!(value(&output, "put, 200 a second | ms of lag, at most") > 0.0, "{output}");
 }
 
 #[test]

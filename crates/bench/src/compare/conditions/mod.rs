@@ -4,6 +4,7 @@
 mod big;
 mod delays;
 mod leader_loss;
+mod standby;
 mod work;
 
 use std::time::Duration;
@@ -42,7 +43,7 @@ const fn condition(
 }
 
 /// All conditions, in the order in which they run.
-pub const ALL: [Condition; 11] = [
+pub const ALL: [Condition; 12] = [
     condition("failover", "`kill -9` of the leader", |trial| {
         leader_loss::measure(trial, Signal::KILL, 5)
     }),
@@ -57,6 +58,9 @@ pub const ALL: [Condition; 11] = [
     }),
     condition("slowdisk", "each sync begins 5 ms late", |trial| {
         delays::slow_disk(trial, Duration::from_millis(5))
+    }),
+    condition("standby", "lag of a standby 50 ms away, with either store as its source", |trial| {
+        standby::lag(trial, Duration::from_millis(50))
     }),
     condition("idle", "no requests", work::idle),
     condition("threads", "processor time of the leader for a put", work::threads),
