@@ -250,7 +250,7 @@ groups:
           runbook: docs/operations.md#the-disk-is-full-or-fails
 
       - alert: MetastoreMemberCorrupt
-        expr: max by (job, member) (metastore_alarm{alarm="corrupt"}) == 1
+        expr: max by (job, member) (metastore_alarm{alarm="corrupt",member!="0"}) == 1
         labels: {severity: critical}
         annotations:
           summary: The data of member {{ $labels.member }} of {{ $labels.job }} are damaged
@@ -287,3 +287,37 @@ groups:
             Connections that depend on it end then. It is number {{ $labels.position }} in its file.
             Replace it there, or remove it if it is an authority that nobody needs.
           runbook: docs/security.md#replace-and-revoke-certificates
+
+  - name: metastore-standby
+    rules:
+      - alert: MetastoreStandbyBehind
+        expr: metastore_standby_lag_seconds > 60 or metastore_standby_problems > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Member {{ $labels.instance }} does not keep up with its source
+          description: >-
+            A forced promotion would lose the latest writes. `metastore follow status` names the
+            problem, if there is one.
+          runbook: docs/move-from-etcd.md#watch-the-standby
+
+      - alert: MetastoreStandbyDiffers
+        expr: max by (job) (metastore_standby_differs) == 1
+        labels: {severity: critical}
+        annotations:
+          summary: The keys of {{ $labels.job }} differ from those of its source
+          description: >-
+            A planned promotion is refused. Compare the members of the source with each other, then
+            start the standby again with empty data directories.
+          runbook: docs/move-from-etcd.md#watch-the-standby
+
+      - alert: MetastorePromotionStuck
+        expr: max by (job) (metastore_standby_promoting) == 1
+        for: 15m
+        labels: {severity: critical}
+        annotations:
+          summary: The promotion of {{ $labels.job }} does not end
+          description: >-
+            The source may refuse all writes meanwhile. Finish with `metastore promote`, or run
+            `metastore promote --abort`.
+          runbook: docs/move-from-etcd.md#promote

@@ -361,3 +361,26 @@ tests:
       - expr: count by (alertname) (ALERTS{alertstate="firing",instance="2"})
         eval_time: 25m
         exp_samples: []
+
+  - name: the alerts of a standby fire for a lag, a difference and a long promotion
+    interval: 1m
+    input_series:
+      - series: metastore_standby_lag_seconds{job="metastore-a",instance="1"}
+        values: 0x30
+      - series: metastore_standby_lag_seconds{job="metastore-b",instance="2"}
+        values: 0+60x30
+      - series: metastore_standby_differs{job="metastore-c",instance="3"}
+        values: 1x30
+      - series: metastore_alarm{job="metastore-c",instance="3",member="0",alarm="corrupt"}
+        values: 1x30
+      - series: metastore_standby_promoting{job="metastore-a",instance="1"}
+        values: 1x5 0x25
+      - series: metastore_standby_promoting{job="metastore-d",instance="4"}
+        values: 1x30
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="MetastoreStandbyBehind",job="metastore-b"}', value: 1}
+          - {labels: '{alertname="MetastoreStandbyDiffers",job="metastore-c"}', value: 1}
+          - {labels: '{alertname="MetastorePromotionStuck",job="metastore-d"}', value: 1}
