@@ -11,7 +11,8 @@ use std::{
 use clap::{Command, CommandFactory as _};
 use metastore::{
     cli::Cli,
-    metrics::{CertificateExpiry, DatabaseSample, Metrics, Sample},
+    metrics::{CertificateExpiry, DatabaseSample, Metrics, NodeStatus, ReplicationStatus, Sample},
+    proto::{Replication, StandbyStatus},
 };
 use saphyr_parser::Parser;
 
@@ -66,7 +67,11 @@ fn series() -> BTreeSet<String> {
     metrics.observe_grpc("/etcdserverpb.KV/Put", "OK", Duration::ZERO);
     metrics.certificates.replace("client", vec![CertificateExpiry::default()]);
     let database = DatabaseSample { name: "state", ..DatabaseSample::default() };
+    let state = Replication { following: Some(Default::default()), ..Replication::default() };
+    let lag = Some(Default::default());
+    let standby = StandbyStatus { replication: Some(state), lag, ..StandbyStatus::default() };
     let sample = Sample {
+        node: NodeStatus { replication: Some(ReplicationStatus(standby)), ..NodeStatus::default() },
         databases: vec![database],
         peers: vec![(2, Default::default())],
         store_bytes: Some(1),

@@ -140,7 +140,7 @@ impl Handle {
         }
         if self.shared.follows && running.replication.get().is_empty {
             lag.get_or_insert_default().problem =
-                "the leader has not begun to follow; start every member with --follow".to_owned();
+                "the leader has not begun to follow yet; every member needs --follow".to_owned();
         }
         let replication = Some(Replication::clone(&record));
         StandbyStatus { cluster_id: running.identity.cluster_id, revision, replication, lag }

@@ -175,7 +175,7 @@ async fn lead(cluster: &mut Cluster, id: Option<u16>) -> Result<(), Fatal> {
 async fn take_over(cluster: &mut Cluster, load: &Load) -> Result<(), Fatal> {
     let urls = cluster.urls();
     let Some(etcd) = &mut cluster.etcd else {
-        let remedy = "start the playground with --from-etcd";
+        let remedy = "a playground that is started with --from-etcd can move once";
         return Err(Fatal::new("the cluster follows no etcd", remedy));
     };
     etcd.hand_over_to(&urls).await?;

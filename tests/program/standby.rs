@@ -159,8 +159,14 @@ async fn a_standby_follows_through_restarts_and_the_roles_swap() {
     assert!(refused(&second, &["promote", "--force"]).contains("still answers"));
     let mut left_behind = source.watch("key", None).await.expect("a watch");
     let steps = run(&second, &["promote"]);
-    let ended = async { while let Ok(Some(_)) = left_behind.message().await {} };
-    timeout(DEADLINE, ended).await.expect("the former primary ends its watches");
+    let ended = async {
+        loop {
+            if let Err(error) = left_behind.message().await.map(|it| it.expect("an error")) {
+                break error.to_string();
+            }
+        }
+    };
+    assert!(timeout(DEADLINE, ended).await.expect("the watch's end").contains("has taken over"));
     run(&first, &["status"]);
     assert!(steps.contains("draining: ") && steps.contains("promoted after"), "{steps}");
     assert!(run(&second, &["promote"]).contains("promoted after"), "it can be repeated");

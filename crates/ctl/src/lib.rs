@@ -55,7 +55,7 @@ pub enum Command {
     Ls(listing::Ls),
     /// Print changes as they happen.
     Watch(watch::Watch),
-    /// Edit a value in $EDITOR, and save it unless the key has changed meanwhile.
+    /// Edit a value in $EDITOR; saves it unless the key has changed.
     Edit(edit::Edit),
     /// Run a transaction that is written in JSON.
     Txn(txn::Txn),
@@ -67,7 +67,9 @@ pub enum Command {
     Du(listing::Du),
     /// Print keys and values as JSON lines.
     Export(listing::Export),
-    /// Write the keys of a file: JSON, CSV, YAML, .env, or an export of etcdctl or Consul.
+    /// Write the keys of a file in JSON, CSV, YAML or .env.
+    ///
+    /// The file may also be an export of etcdctl or Consul.
     Import(import::Import),
     /// Run a command while holding a lock.
     Lock(lock::Lock),

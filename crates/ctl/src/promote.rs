@@ -76,7 +76,7 @@ impl Promote {
                 // The source is as it was.
                 client.has_written = false;
                 let what = format!("the promotion was aborted: {}", following.abort_reason);
-                Err(Error::failed(what, "mend that, and repeat the command"))
+                Err(Error::failed(what, "the command can be repeated"))
             }
         }
     }

@@ -73,7 +73,9 @@ impl Follow {
             return Err(Error::failed("the keys differ from the source's", remedy));
         }
         match status.problems().first() {
-            Some(problem) => Err(Error::failed(problem, "the standby keeps trying")),
+            Some(problem) => {
+                Err(Error::failed(problem, "docs/move-from-etcd.md describes standbys"))
+            }
             None => Ok(()),
         }
     }

@@ -183,7 +183,10 @@ impl WatchSession {
         if self.etcd.handle().is_marked_corrupt() {
             return Error::Corrupt.into();
         }
-        Error::TooManyRequests.into()
+        match self.etcd.handle().check_watchable() {
+            Ok(()) => Error::TooManyRequests.into(),
+            Err(rejected) => self.etcd.rejected(rejected),
+        }
     }
 
     async fn take(&mut self, request: RequestUnion) -> Result<(), Status> {

@@ -129,7 +129,7 @@ async fn a_silent_etcd_needs_the_word_of_the_operator() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_source_that_has_lost_copied_revisions_is_refused_for_good() {
-    for sign in ["a lower revision", "another event", "another record"] {
+    for sign in ["a lower revision", "another value", "another key", "another record"] {
         let Some((mut etcd, mut source)) = Etcd::start().await else { return };
         source.put("key", "copied", None).await.expect("a put");
         let mut standby = start_standby(1, &etcd.url(), &[]).await;
@@ -142,7 +142,7 @@ async fn a_source_that_has_lost_copied_revisions_is_refused_for_good() {
             standby.start_all().await;
             until_role(&standby, sign, has_diverged).await;
         }
-        let first = if sign == "another event" { "key" } else { "other" };
+        let first = if sign == "another value" { "key" } else { "other" };
         for key in [first, "later", "last"] {
             source.put(key, "restored", None).await.expect("a put");
         }

@@ -1,6 +1,8 @@
 //! Copies the keys of the source: by a watch, and by a snapshot when the watch cannot continue.
 
-use std::{future::poll_fn, pin::pin, sync::Arc, task::Poll, time::Duration};
+use std::{
+    collections::BTreeSet, future::poll_fn, pin::pin, sync::Arc, task::Poll, time::Duration,
+};
 
 use super::{
     Cluster, Link, RETRY_PAUSE, Source, Standby, Watch, WatchMessage, Worked,
@@ -9,7 +11,12 @@ use super::{
 use crate::{
     error::Fatal,
     machine::{Delta, read_users},
-    proto::{Following, Replication, SyncUsers, mvccpb::Event, problem::Task, replicate::Change},
+    proto::{
+        Following, Replication, SyncUsers,
+        mvccpb::{Event, KeyValue, event::EventType},
+        problem::Task,
+        replicate::Change,
+    },
 };
 
 /// Interval at which waiting keys check whether the users are current.
@@ -48,25 +55,29 @@ impl<S: Source, C: Cluster> Standby<S, C> {
             // 3.5.18 would answer a watch from there without its deletions, and without an error.
             let revision = self.cluster.view().revision()?;
             let mut watch = link.watch(mutant!(ResumeAtNext, revision, revision + 1)).await?;
-            self.replay(source_id, &mut watch).await?;
+            self.replay(&link, &mut watch).await?;
         }
         loop {
             // Opened first: the source may compact the snapshot's revision before the copy ends.
             let mut watch = link.watch(0).await?;
             self.copy_snapshot(&link).await?;
-            self.replay(source_id, &mut watch).await?;
+            self.replay(&link, &mut watch).await?;
         }
     }
 
     /// Applies the revisions of a watch. Returns when it lacks the next one.
-    async fn replay(&self, source_id: u64, watch: &mut impl Watch) -> Worked<()> {
+    async fn replay(&self, link: &S::Link, watch: &mut impl Watch) -> Worked<()> {
+        let source_id = link.cluster_id();
         let resumed_at = self.cluster.view().revision()?;
         let mut assembler = Assembler::new(resumed_at, &self.options);
         loop {
             let WatchMessage::Events { events, is_fragment } = watch.next().await? else {
                 return Ok(());
             };
-            if !self.has_applied(&events, resumed_at)? {
+            // A compaction at a revision may have removed some of its events.
+            if !self.has_applied(&events, is_fragment, resumed_at)?
+                && link.compacted(0).await? < resumed_at
+            {
                 return Err(self.diverge(source_id).await);
             }
             if let Err(Gap) = events.into_iter().try_for_each(|event| assembler.push(event)) {
@@ -84,19 +95,27 @@ impl<S: Source, C: Cluster> Standby<S, C> {
         }
     }
 
-    /// Returns whether the store agrees with those of these events that have its own revision. A
-    /// source that was restored, and has passed that revision again, has made others.
-    fn has_applied(&self, events: &[Event], revision: u64) -> Worked<bool> {
-        let pairs = events.iter().filter_map(|event| event.kv.as_ref());
-        for pair in pairs.filter(|pair| pair.mod_revision.cast_unsigned() == revision) {
-            // A revision may change a key twice, so a key that is gone here proves nothing.
-            let Some(own) = self.cluster.view().get(&pair.key)? else { continue };
-            let is_same_put = own.version == pair.version.cast_unsigned();
-            if own.mod_revision != revision || (is_same_put && own.value != pair.value) {
-                return Ok(false);
+    /// Returns whether the keys are as the last events of the store's own revision have left them. A
+    /// source that was restored, and has passed that revision again, has other events.
+    fn has_applied(&self, events: &[Event], is_fragment: bool, revision: u64) -> Worked<bool> {
+        let view = self.cluster.view();
+        let mut seen = BTreeSet::new();
+        let mut agrees = true;
+        for (later_events, event) in events.iter().rev().enumerate() {
+            let is_own = |pair: &&KeyValue| pair.mod_revision.cast_unsigned() == revision;
+            let Some(pair) = event.kv.as_ref().filter(is_own) else { continue };
+            // A revision may change a key twice, so only its end tells.
+            if is_fragment && later_events == 0 {
+                break;
+            }
+            if seen.insert(&pair.key) {
+                let own = view.get(&pair.key)?.map(|record| (record.mod_revision, record.value));
+                let is_put = event.r#type() == EventType::Put;
+                agrees &= own == is_put.then(|| (revision, pair.value.clone()));
             }
         }
-        Ok(true)
+        // A command that had timed out may have moved the store on.
+        Ok(agrees || view.revision()? != revision)
     }
 
     /// Proposes commands that make keys readable, once it is known who may read them. A promotion

@@ -117,7 +117,9 @@ impl<S: Source, C: Cluster> Standby<S, C> {
             return Ok(None);
         }
         if !link.obeys_fences().await? {
-            self.abort(attempt, "the source takes writes despite its fence".to_owned()).await?;
+            let reason = "etcd takes writes despite its fence, as it does after a change of its \
+                NOSPACE alarm; do not stop it";
+            self.abort(attempt, reason.to_owned()).await?;
             return Ok(None);
         }
         let revision = link.describe().await?.revision;

@@ -138,7 +138,8 @@ fn lacks_last_record<E: Engine>(
     }
     let Some(Change { key, place, after: theirs }) = last else { return Ok(false) };
     let own = view.get(&key)?.map(|record| (record.mod_revision, record.value));
-    Ok(own != theirs.map(|record| (place.0, record.value)))
+    // A command that had timed out may have moved the standby on.
+    Ok(own != theirs.map(|record| (place.0, record.value)) && view.revision()? == after)
 }
 
 /// Returns the keys that have a record in the file up to a revision, ascending.
