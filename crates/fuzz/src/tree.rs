@@ -254,7 +254,7 @@ mod tests {
                 text.split('(').next().map(str::to_owned)
             }));
         }
-        assert_eq!(operations.len(), 23, "{operations:?}");
+        assert_eq!(operations.len(), 25, "{operations:?}");
     }
 
     #[test]

@@ -6,6 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use metastore::proto::{SetRole, set_role};
 use metastore_proof::{
     Failure, Result,
     process::{Endpoint, Member, POLL, Place, Usage},
@@ -15,7 +16,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use super::{
-    Requests, Sender, Waits,
+    Requests, Sender, Shot, Waits,
     credentials::{ADMINISTRATOR, SET_UP},
 };
 
@@ -160,8 +161,8 @@ impl Watch {
         self.known
     }
 
-    /// Checks that the member is healthy and within its memory limit. Disarms alarms that inputs
-    /// have raised, so that it accepts writes again.
+    /// Checks that the member is healthy and within its memory limit. Undoes the alarms and fences
+    /// of inputs, so that it accepts writes again.
     pub async fn check(&self) -> Result<()> {
         let start = Instant::now();
         while !self.is_healthy().await {
@@ -175,6 +176,7 @@ impl Watch {
             tokio::time::sleep(POLL).await;
         }
         self.disarm().await?;
+        self.unfreeze().await?;
         let usage = Usage::of(self.pid).ok_or_else(|| Failure::failed("the process is gone"))?;
         let most = self.memory_kib + MEMORY_KIB;
         if usage.memory_kib > most {
@@ -195,6 +197,23 @@ impl Watch {
             let _answer = self.endpoint.request(Method::POST, alarm, raised.to_string()).await?;
         }
         Ok(())
+    }
+
+    /// Makes the cluster writable, if it is read-only.
+    async fn unfreeze(&self) -> Result<()> {
+        if self.endpoint.status().await.is_none_or(|status| status["replication"].is_null()) {
+            return Ok(());
+        }
+        let request = SetRole { request: Some(set_role::Request::ForceUnfreeze(true)) };
+        let message = prost::Message::encode_to_vec(&request);
+        let call = Shot::Call {
+            path: "/metastore.v1.Standby/Change".to_owned(),
+            headers: vec![("content-type", b"application/grpc".to_vec())],
+            body: [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat(),
+            may_last: false,
+        };
+        let address = self.endpoint.address();
+        Sender::new(address, address, Waits::AMONG_MANY).send(call).await.map(drop)
     }
 
     async fn is_healthy(&self) -> bool {
