@@ -276,7 +276,7 @@ mutants! {
     ApplyRevisionTwice,
     /// A read-only cluster ends a lease.
     StandbyEndsLease,
-    /// A promotion goes on although the source has no fence.
+    /// A promotion goes on although an etcd has no fence. A metastore would refuse the handover.
     PromoteBeforeFence,
     /// A forced promotion continues with the next revision.
     ForceReusesRevisions,

@@ -108,7 +108,7 @@ impl<S: Source, C: Cluster> Standby<S, C> {
         attempt: u64,
         promotion: Promotion,
     ) -> Worked<Option<Promotion>> {
-        if !mutant!(PromoteBeforeFence) {
+        if !mutant!(PromoteBeforeFence) || promotion.hands_over {
             let promotions = self.cluster.replication().promotions;
             link.raise_fence(Fence { id: self.fence_id(attempt), promotions }).await?;
         }
@@ -206,7 +206,9 @@ impl<S: Source, C: Cluster> Standby<S, C> {
         let is_raised = link.fences().await?.contains(&self.fence_id(attempt));
         let is_obeyed = link.obeys_fences().await?;
         let is_unchanged = link.describe().await?.revision == at.revision;
-        Ok((is_raised || mutant!(PromoteBeforeFence)) && is_obeyed && is_unchanged)
+        Ok((is_raised || mutant!(PromoteBeforeFence) && !at.hands_over)
+            && is_obeyed
+            && is_unchanged)
     }
 
     /// Lifts this standby's fences up to an attempt that was aborted.
