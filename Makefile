@@ -119,10 +119,11 @@ products: build ## run Kubernetes' API server, Patroni and kubeadm's pod on meta
 	tests/products/patroni.sh "$(abspath $(BINARY))" "$(abspath $(TARGET_DIR))/products"
 	tests/products/kubeadm.sh "$(abspath $(BINARY))" "$(abspath $(TARGET_DIR))/products"
 
-migrate: build ## move from a live etcd under Kubernetes' API server, Patroni and a lock (ETCD=3.7.5 builds one)
+migrate: build ## move from a live etcd under Kubernetes' API server, Patroni and a lock, and back (ETCD=3.7.5 builds one)
 	etcd=$(ETCD_PROGRAM) && for test in kubernetes patroni; do \
 		tests/products/move_$$test.sh "$(abspath $(BINARY))" "$(abspath $(TARGET_DIR))/products" \
-			"$$etcd" || exit; done
+			"$$etcd" || exit; done && \
+	ETCD_PROGRAM=$$etcd $(CARGO) test --workspace --test program standby::etcd
 
 verify: deps ## check formatting, lints and documentation
 	@scripts/deps.sh lint

@@ -3,19 +3,21 @@
 use std::{
     env, fs,
     io::{BufRead as _, BufReader},
+    path::{Path, PathBuf},
     process::{Child, Command, Stdio},
 };
 
-use etcd_client::{AlarmAction, AlarmType, Client, ConnectOptions};
+use etcd_client::{AlarmAction, AlarmType, Client, ConnectOptions, WatchOptions};
 use metastore_harness::{built_binary, clean_command};
 use reqwest::Method;
 use serde_json::Value;
 use tempfile::TempDir;
+use tokio::time::timeout;
 
 use super::{
     connect, fill, keys, read_only, refused, run, start_standby, until_equal_at, until_role, urls,
 };
-use crate::process::{Cluster, Node, eventually, skipped};
+use crate::process::{Cluster, DEADLINE, Node, eventually, skipped};
 
 /// Single-member etcd. Dropping it kills the process.
 struct Etcd {
@@ -53,6 +55,18 @@ impl Etcd {
         eventually("an etcd that serves", serves).await
     }
 
+    /// Makes a data directory from a snapshot file.
+    fn restore(&self, file: &Path, data: &str) {
+        let peer_url = self.node.peer_url();
+        let mut command = Command::new(restoring_program());
+        command.args(["snapshot", "restore"]).arg(file);
+        command.arg("--data-dir").arg(self.dir.path().join(data));
+        command.args(["--initial-advertise-peer-urls", &peer_url]);
+        command.args(["--initial-cluster", &format!("default={peer_url}")]);
+        let output = command.output().expect("etcdutl or etcdctl");
+        assert!(output.status.success(), "{output:?}");
+    }
+
     fn url(&self) -> String {
         self.node.http().url().to_owned()
     }
@@ -60,6 +74,13 @@ impl Etcd {
 
 fn program() -> Command {
     Command::new(env::var_os("ETCD_PROGRAM").unwrap_or("etcd".into()))
+}
+
+/// Returns the `etcdutl` beside the etcd, or else `etcdctl`, which has its commands in etcd 3.4.
+fn restoring_program() -> PathBuf {
+    let beside = Path::new(program().get_program()).with_file_name("etcdutl");
+    let is_installed = Command::new(&beside).arg("version").output().is_ok();
+    if is_installed { beside } else { "etcdctl".into() }
 }
 
 /// Starts `metastore promote`, and returns once it waits for the operator to stop etcd.
@@ -108,6 +129,43 @@ async fn a_promotion_can_be_aborted_and_ends_when_etcd_is_stopped() {
     assert_eq!(keys(&mut copy, 0).await, expected);
     assert_eq!(copy.lease_time_to_live(lease, None).await.expect("a lease").granted_ttl(), 77);
     standby.http(1).put("key", "y").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_way_back_to_etcd_keeps_revisions_leases_and_users() {
+    let Some((mut etcd, mut source)) = Etcd::start().await else { return };
+    let copied = fill(&mut source, "before").await;
+    let standby = start_standby(1, &etcd.url(), &[]).await;
+    until_equal_at(&standby, copied).await;
+    let mut promotion = promote_until_fenced(&standby);
+    etcd.node.kill();
+    assert!(promotion.wait().expect("its end").success());
+    let mut moved = connect(standby.http(1).url()).await;
+    let last = fill(&mut moved, "after").await;
+    let lease = moved.lease_grant(77, None).await.expect("a lease").id();
+    moved.user_add("ann", "word", None).await.expect("a user");
+
+    run(&standby, &["freeze"]);
+    let file = etcd.dir.path().join("back.db");
+    run(&standby, &["snapshot", "save", &file.display().to_string()]);
+    etcd.restore(&file, "restored");
+    let mut back = etcd.run("restored").await;
+    for revision in [copied, last] {
+        assert_eq!(keys(&mut back, revision).await, keys(&mut moved, revision).await);
+    }
+    assert_eq!(back.lease_time_to_live(lease, None).await.expect("a lease").granted_ttl(), 77);
+    assert_eq!(back.user_list().await.expect("the users").users(), ["ann"]);
+    // Neither the fence nor the freeze comes back, and a watch goes on where it was.
+    let resumed = WatchOptions::new().with_all_keys().with_start_revision(last + 1);
+    let mut watch = back.watch("", Some(resumed)).await.expect("a watch");
+    back.put("key", "x", None).await.expect("a put");
+    let event = loop {
+        let answer = timeout(DEADLINE, watch.message()).await.expect("an event in time");
+        if let [event] = answer.expect("an answer").expect("an answer").events() {
+            break event.kv().expect("a key").clone();
+        }
+    };
+    assert_eq!((event.key(), event.mod_revision()), (&b"key"[..], last + 1));
 }
 
 #[tokio::test(flavor = "multi_thread")]
