@@ -1,4 +1,4 @@
-//! What a read-only cluster does not serve.
+//! Refusals of a read-only cluster.
 //!
 //! The state machine refuses its writes. The checks here only keep them out of the log, and give
 //! the reason. They alone refuse keep-alives and reads, which are not in the log.
@@ -53,10 +53,7 @@ impl Publisher {
     pub fn publish(&self, machine: &StateMachine<RocksEngine>) {
         let record = machine.replication();
         let revision = machine.revision();
-        let is_empty = revision == 1
-            && record.promotions == 0
-            && record.following.is_none()
-            && !machine.auth().is_used();
+        let is_empty = record.is_empty_cluster(revision, machine.auth().is_used());
         self.sender.send_if_modified(|known| {
             if record.is_read_only() != known.record.is_read_only() {
                 self.leases.read_only(record.is_read_only());

@@ -16,6 +16,12 @@ impl Replication {
         self.following.is_none() && self.successor.is_none()
     }
 
+    /// Returns whether a cluster at this revision has never had data, and so becomes a standby if it
+    /// is started with a source.
+    pub fn is_empty_cluster(&self, revision: u64, has_users: bool) -> bool {
+        revision == 1 && !has_users && self.promotions == 0 && self.following.is_none()
+    }
+
     /// Returns the step of the planned promotion.
     pub fn step(&self) -> Step {
         let promotion = self.following.as_ref().and_then(|following| following.promotion.as_ref());

@@ -37,8 +37,8 @@ use raft::eraftpb::{ConfChangeV2, ConfState};
 use crate::{
     error::Fatal,
     proto::{
-        Alarms, Change, LeaseRecord, LogPosition, Members, Outcome, Refused, Replication,
-        RequestId, outcome::Result as Is,
+        Alarms, Change, LeaseRecord, LogPosition, Members, Outcome, Refused, RequestId,
+        outcome::Result as Is,
     },
 };
 
@@ -73,8 +73,6 @@ pub struct AppliedBatch {
     pub members: Option<Arc<Members>>,
     /// Raised alarms after the batch, if the batch changed them.
     pub alarms: Option<Arc<Alarms>>,
-    /// Replication record after the batch, if the batch changed it.
-    pub replication: Option<Arc<Replication>>,
     /// Changes of the tokens that members keep in memory, in order.
     pub tokens: Vec<TokenChange>,
     /// Newest protocol version that every member is known to support, because the log needs it.

@@ -231,8 +231,8 @@ impl<E: Engine> StateMachine<E> {
             );
             self.write(batch, applied, members.clone(), alarms.clone(), auth)?;
         }
-        if let Some(replication) = &replication {
-            self.replication = Arc::clone(replication);
+        if let Some(replication) = replication {
+            self.replication = replication;
         }
         let changes = Changes {
             revisions: written.revisions,
@@ -248,7 +248,6 @@ impl<E: Engine> StateMachine<E> {
             position,
             members,
             alarms,
-            replication,
             tokens,
             protocol,
             mark,

@@ -1,4 +1,4 @@
-//! What a standby needs of its source and of its own cluster.
+//! Interfaces of a standby's source and of its own cluster.
 
 // The tasks run on one thread, so their futures need not be `Send`.
 #![allow(async_fn_in_trait)]

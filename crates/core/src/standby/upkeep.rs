@@ -69,7 +69,7 @@ impl<S: Source, C: Cluster> Standby<S, C> {
     async fn begin_following(&self, state: &Replication) -> Worked<()> {
         let view = self.cluster.view();
         let urls = self.options.source_urls.clone();
-        if state.promotions == 0 && view.revision()? == 1 && !view.auth().get().is_used() {
+        if state.is_empty_cluster(view.revision()?, view.auth().get().is_used()) {
             // At once, so that the cluster is read-only even if the source never answers.
             return self
                 .cluster

@@ -1,4 +1,4 @@
-//! What clients, lease keepers and the operator do, at either site.
+//! Actions of clients, lease keepers and the operator, at either site.
 
 use bytes::Bytes;
 use metastore_core::{

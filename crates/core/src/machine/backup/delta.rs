@@ -55,14 +55,31 @@ impl Delta {
                 "the snapshot has revision {revision}, and the standby is already at {after}"
             )));
         }
-        let mut vanished = Sorter::new(scratch);
         // Without a later compaction, the file has every deletion. The first revision has no keys.
-        if contents.compacted > after && after > 1 && !mutant!(KeepVanishedKeys) {
-            let known = keys_until(reader, contents.compacted, scratch)?;
-            find_vanished(view, known, &mut vanished)?;
+        let lacks_deletions = contents.compacted > after && after > 1 && !mutant!(KeepVanishedKeys);
+        let until = if lacks_deletions { contents.compacted } else { after };
+        let mut known = Sorter::new(scratch);
+        let mut last_common = None;
+        for found in records(reader)? {
+            let change = found?;
+            if change.place.0 > until {
+                break;
+            }
+            if lacks_deletions {
+                // A copy, because the key shares its buffer with the value.
+                let key = Bytes::copy_from_slice(&change.key);
+                known.push(key, Bytes::new()).map_err(scratch_failed)?;
+            }
+            if change.place.0 <= after {
+                last_common = Some(change);
+            }
+        }
+        let mut vanished = Sorter::new(scratch);
+        if lacks_deletions {
+            find_vanished(view, known.finish().map_err(scratch_failed)?, &mut vanished)?;
         }
         let vanished = vanished.finish().map_err(scratch_failed)?;
-        let has_diverged = lacks_last_record(reader, view, after)?;
+        let has_diverged = last_common.map_or(Ok(false), |last| lacks_record(view, after, last))?;
         Ok(Self { after, revision, compacted: contents.compacted, has_diverged, vanished })
     }
 
@@ -123,37 +140,11 @@ fn copied(Change { key, place: (revision, sub), after }: Change) -> CopiedChange
 
 /// Returns whether a standby at the revision `after` lacks the file's last record up to there. No
 /// compaction removes a later record of the same key first.
-fn lacks_last_record<E: Engine>(
-    reader: &Reader,
-    view: &View<E>,
-    after: u64,
-) -> Result<bool, BackupError> {
-    let mut last = None;
-    for found in records(reader)? {
-        let change = found?;
-        if change.place.0 > after {
-            break;
-        }
-        last = Some(change);
-    }
-    let Some(Change { key, place, after: theirs }) = last else { return Ok(false) };
+fn lacks_record<E: Engine>(view: &View<E>, after: u64, last: Change) -> Result<bool, BackupError> {
+    let Change { key, place, after: theirs } = last;
     let own = view.get(&key)?.map(|record| (record.mod_revision, record.value));
     // A command that had timed out may have moved the standby on.
     Ok(own != theirs.map(|record| (place.0, record.value)) && view.revision()? == after)
-}
-
-/// Returns the keys that have a record in the file up to a revision, ascending.
-fn keys_until(reader: &Reader, revision: u64, scratch: &Path) -> Result<Sorted, BackupError> {
-    let mut sorter = Sorter::new(scratch);
-    for found in records(reader)? {
-        let Change { key, place, .. } = found?;
-        if place.0 > revision {
-            break;
-        }
-        // A copy, because the key shares its buffer with the value.
-        sorter.push(Bytes::copy_from_slice(&key), Bytes::new()).map_err(scratch_failed)?;
-    }
-    sorter.finish().map_err(scratch_failed)
 }
 
 /// Adds the keys of the standby that are not among the `known` ones.

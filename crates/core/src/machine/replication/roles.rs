@@ -84,7 +84,7 @@ pub fn follow(
     let Follow { source_id, urls, promotions, common_revision } = follow.clone();
     let is_empty = match &state.following {
         Some(following) => !following.has_copy,
-        None => revision == 1 && !has_users && state.promotions == 0,
+        None => state.is_empty_cluster(revision, has_users),
     };
     if !is_empty && common_revision == 0 {
         return Err("the cluster has data of its own".to_owned());
