@@ -212,6 +212,7 @@ impl Check {
             | Mutant::ForceReusesRevisions
             | Mutant::ResumeAtNext
             | Mutant::KeepVanishedKeys
+            | Mutant::TrustUnseenFence
             | Mutant::CopyBeforeUsers => Self::Standby,
             Mutant::AcceptWrongIncarnation => Self::Directory,
             _ => Self::Simulator,

@@ -286,6 +286,8 @@ mutants! {
     KeepVanishedKeys,
     /// The first copy becomes readable before its users.
     CopyBeforeUsers,
+    /// A standby takes over from a stopped etcd whose fence it has not seen for long.
+    TrustUnseenFence,
 }
 
 /// Environment variable that selects a mutant by its name.

@@ -30,13 +30,14 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(600);
 pub(super) struct OwnCluster<'a> {
     thread: &'a Thread,
     term: u64,
+    elected_at: Instant,
     /// Recent warnings, each with its time.
     warnings: RefCell<Vec<(String, Instant)>>,
 }
 
 impl<'a> OwnCluster<'a> {
     pub fn new(thread: &'a Thread, term: u64) -> Self {
-        Self { thread, term, warnings: RefCell::default() }
+        Self { thread, term, elected_at: Instant::now(), warnings: RefCell::default() }
     }
 
     /// Proposes a command on this member, never on another one: it is valid only in this term.
@@ -130,6 +131,10 @@ impl Cluster for OwnCluster<'_> {
     async fn wait(&self, time: Duration, condition: impl Fn(&Replication, u64) -> bool) -> bool {
         let replication = &self.thread.running.replication;
         timeout(time, replication.until(|now| condition(&now.record, now.revision))).await.is_ok()
+    }
+
+    fn elapsed(&self) -> Duration {
+        self.elected_at.elapsed()
     }
 
     async fn run_blocking<T: Send + 'static>(

@@ -212,6 +212,9 @@ pub trait Cluster {
     /// time has passed first.
     async fn wait(&self, time: Duration, condition: impl Fn(&Replication, u64) -> bool) -> bool;
 
+    /// Returns the time since any fixed moment. It also passes while the process is stopped.
+    fn elapsed(&self) -> Duration;
+
     /// Runs long work on files, while the other tasks go on.
     async fn run_blocking<T: Send + 'static>(
         &self,

@@ -26,6 +26,8 @@
 //! 3. The state machine promotes only at that revision.
 //! 4. A fenced source still renews leases and serves reads. So the promotion waits until a
 //!    metastore has handed over, or until an etcd is stopped.
+//! 5. An operator who has lost the standby lifts an etcd's fence. So the stop of an etcd counts only
+//!    soon after the fence was seen.
 //!
 //! Each attempt has a fence with an ID of its own. So a late request of an aborted attempt, or of a
 //! former leader, cannot lift the fence of the next. Of two standbys that raise their fences at
@@ -68,12 +70,21 @@ pub struct Options {
     pub max_part_changes: usize,
     /// Bytes of keys and values after which a command takes no further change.
     pub max_part_bytes: usize,
+    /// Time after the last sight of its fence within which the stop of an etcd needs no confirmation.
+    /// Once it lacks a quorum, an etcd does not show its fence.
+    pub max_fence_age: Duration,
 }
 
 impl Options {
     /// Returns the settings with which a command costs as much as an entry of ordinary writes.
     pub fn new(source_urls: String, comparison_interval: Duration) -> Self {
-        Self { source_urls, comparison_interval, max_part_changes: 1024, max_part_bytes: 1 << 20 }
+        Self {
+            source_urls,
+            comparison_interval,
+            max_part_changes: 1024,
+            max_part_bytes: 1 << 20,
+            max_fence_age: Duration::from_secs(30),
+        }
     }
 }
 
@@ -93,6 +104,8 @@ pub struct Standby<S, C> {
     /// Peer URLs of the source that this member has reached. That any other refuses connections
     /// may be the work of a firewall.
     reached_peer_urls: RefCell<Vec<String>>,
+    /// [Time](Cluster::elapsed) at which this member has last seen the fence hold.
+    fence_seen_at: Cell<Option<Duration>>,
 }
 
 impl<S: Source, C: Cluster> Standby<S, C> {
@@ -106,6 +119,7 @@ impl<S: Source, C: Cluster> Standby<S, C> {
             doubts_users: Cell::new(false),
             has_users: Cell::new(false),
             reached_peer_urls: RefCell::default(),
+            fence_seen_at: Cell::new(None),
         }
     }
 

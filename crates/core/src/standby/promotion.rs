@@ -193,7 +193,13 @@ impl<S: Source, C: Cluster> Standby<S, C> {
                 *link = None;
                 let urls = &promotion.peer_urls;
                 if !urls.is_empty() && self.source.is_stopped(urls).await {
-                    return Some(at(Step::Promoted, promotion));
+                    let age = self.fence_seen_at.get().map(|seen| self.cluster.elapsed() - seen);
+                    let is_recent = age.is_some_and(|age| age <= self.options.max_fence_age);
+                    return Some(match is_recent || mutant!(TrustUnseenFence) {
+                        true => at(Step::Promoted, promotion),
+                        // Without peer URLs, the operator has to confirm the stop.
+                        false => Promotion { peer_urls: Vec::new(), ..promotion },
+                    });
                 }
             }
         }
@@ -203,12 +209,15 @@ impl<S: Source, C: Cluster> Standby<S, C> {
 
     /// Returns whether the fence is still raised, and the source has not changed behind it.
     async fn fence_holds(&self, link: &S::Link, attempt: u64, at: &Promotion) -> Worked<bool> {
+        let asked_at = self.cluster.elapsed();
         let is_raised = link.fences().await?.contains(&self.fence_id(attempt));
         let is_obeyed = link.obeys_fences().await?;
         let is_unchanged = link.describe().await?.revision == at.revision;
-        Ok((is_raised || mutant!(PromoteBeforeFence) && !at.hands_over)
+        let holds = (is_raised || mutant!(PromoteBeforeFence) && !at.hands_over)
             && is_obeyed
-            && is_unchanged)
+            && is_unchanged;
+        self.fence_seen_at.set(holds.then_some(asked_at));
+        Ok(holds)
     }
 
     /// Lifts this standby's fences up to an attempt that was aborted.

@@ -16,7 +16,7 @@ use metastore_core::{
     },
 };
 
-use super::world::World;
+use super::world::{MAX_FENCE_AGE_MS, World};
 
 /// Number of revisions that a forced promotion skips: more than any run makes.
 const SKIPPED: u64 = 1_000_000;
@@ -101,6 +101,16 @@ impl World {
         self.commit(site, Op::SetRole(SetRole { request: Some(request) }));
     }
 
+    /// Lifts an etcd's fence because its standby is silent. The etcd takes a write, and then fails.
+    fn give_up_standby(&mut self, source: usize) {
+        self.note("lost standby");
+        self.was_disarmed = true;
+        self.set_role(source, Request::ForceUnfreeze(true));
+        let put = Op::PutRequest(PutRequest { lease: 0, ..self.put() });
+        self.commit(source, put);
+        self.sites[source].is_stopped = true;
+    }
+
     /// Promotes, aborts and forces at any moment, and stops an etcd when the standby says so.
     pub fn act_as_operator(&mut self) {
         let is_standby = |site: &usize| self.sites[*site].machine.replication().following.is_some();
@@ -114,6 +124,13 @@ impl World {
             let is_fenced = !self.was_disarmed
                 || !etcd.replication().fences.is_empty() && etcd.revision() == promotion.revision;
             if state.step() != Step::Stopping {
+                self.sites[source].is_stopped = false;
+            } else if self.now > self.linked_at + MAX_FENCE_AGE_MS
+                && !self.sites[source].is_stopped
+                && self.fault(200)
+            {
+                return self.give_up_standby(source);
+            } else if !is_fenced && promotion.peer_urls.is_empty() {
                 self.sites[source].is_stopped = false;
             } else if is_fenced && self.dice.permille(30) {
                 self.sites[source].is_stopped = true;

@@ -90,6 +90,10 @@ impl Cluster for Leader {
             .await
     }
 
+    fn elapsed(&self) -> Duration {
+        Duration::from_millis(self.world.borrow().now)
+    }
+
     async fn run_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> Worked<T> + Send + 'static,

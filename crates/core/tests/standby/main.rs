@@ -36,7 +36,7 @@ use metastore_core::{
 
 use leader::Leader;
 use link::Remote;
-use world::{Shared, TICK_MS, World};
+use world::{MAX_FENCE_AGE_MS, Shared, TICK_MS, World};
 
 /// Number of ticks with faults.
 const FAULTY_TICKS: u64 = 1_200;
@@ -45,7 +45,8 @@ const FAULTY_TICKS: u64 = 1_200;
 const SETTLING_TICKS: u64 = 8_000;
 
 /// Things that must happen in some run, so that the checks are not idle.
-const EXPECTED: [&str; 8] = [
+const EXPECTED: [&str; 9] = [
+    "lost standby",
     "new copy",
     "staged revision",
     "promotion from etcd",
@@ -67,7 +68,11 @@ struct Task {
 fn lead(world: &Shared, site: usize, tasks: &mut Vec<Task>) {
     let max_part_changes = world.borrow_mut().dice.pick(&[1, 2, 5, 1024]);
     let options = Options::new(format!("site {}", 1 - site), Duration::from_secs(7));
-    let options = Options { max_part_changes, ..options };
+    let options = Options {
+        max_part_changes,
+        max_fence_age: Duration::from_millis(MAX_FENCE_AGE_MS),
+        ..options
+    };
     let remote = Remote::new(world, 1 - site);
     let standby = Rc::new(Standby::new(remote, Leader::new(world, site), options));
     let [copying, upkeep, comparing] = [(); 3].map(|()| Rc::clone(&standby));

@@ -10,6 +10,9 @@ use super::{dice::Dice, site::Site};
 /// Length of a tick in milliseconds.
 pub const TICK_MS: u64 = 25;
 
+/// Milliseconds without a link after which an operator may give the standby up.
+pub const MAX_FENCE_AGE_MS: u64 = 500;
+
 pub type Shared = Rc<RefCell<World>>;
 
 pub struct World {
@@ -21,6 +24,8 @@ pub struct World {
     pub has_faults: bool,
     /// Time at which the link works again.
     pub broken_until: u64,
+    /// Time at which the link has last worked.
+    pub linked_at: u64,
     /// Requests that are lost for their sender and still arrive: when, where and what.
     pub late: Vec<(u64, usize, Op)>,
     /// Whether the first source requires a login from its start.
@@ -46,6 +51,7 @@ impl World {
             sites,
             has_faults: true,
             broken_until: 0,
+            linked_at: 0,
             late: Vec::new(),
             was_forced: false,
             was_disarmed: false,
@@ -77,6 +83,9 @@ impl World {
     /// Advances the time by a tick. Returns the site whose leader has changed, if one has.
     pub fn tick(&mut self) -> Option<usize> {
         self.now += TICK_MS;
+        if self.now > self.broken_until {
+            self.linked_at = self.now;
+        }
         if self.fault(3) {
             self.broken_until = self.now + self.dice.between(100, 2_500);
         }
