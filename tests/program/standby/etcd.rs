@@ -7,7 +7,9 @@ use std::{
     process::{Child, Command, Stdio},
 };
 
-use etcd_client::{AlarmAction, AlarmType, Client, ConnectOptions, WatchOptions};
+use etcd_client::{
+    AlarmAction, AlarmType, Client, CompactionOptions, ConnectOptions, WatchOptions,
+};
 use metastore_harness::{built_binary, clean_command};
 use reqwest::Method;
 use serde_json::Value;
@@ -187,7 +189,9 @@ async fn a_silent_etcd_needs_the_word_of_the_operator() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_source_that_has_lost_copied_revisions_is_refused_for_good() {
-    for sign in ["a lower revision", "another value", "another key", "another record"] {
+    let compactions = [("another record", 4), ("another key at the compaction", 2)];
+    let signs = ["a lower revision", "another value", "another key"].map(|sign| (sign, 0));
+    for (sign, compaction) in signs.into_iter().chain(compactions) {
         let Some((mut etcd, mut source)) = Etcd::start().await else { return };
         source.put("key", "copied", None).await.expect("a put");
         let mut standby = start_standby(1, &etcd.url(), &[]).await;
@@ -204,14 +208,36 @@ async fn a_source_that_has_lost_copied_revisions_is_refused_for_good() {
         for key in [first, "later", "last"] {
             source.put(key, "restored", None).await.expect("a put");
         }
-        if sign == "another record" {
-            source.compact(4, None).await.expect("a compaction");
+        if compaction != 0 {
+            source.compact(compaction, None).await.expect("a compaction");
         }
         standby.start_all().await;
         until_role(&standby, sign, has_diverged).await;
         assert!(read_only(&standby, Method::GET, "/later").await.contains("lost revisions"));
         assert_eq!(standby.http(1).get_stale("later").await, None, "{sign}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_copy_is_refused_if_any_record_is_older_than_the_standby_has_it() {
+    let Some((mut etcd, mut source)) = Etcd::start().await else { return };
+    for key in ["key", "common", "key"] {
+        source.put(key, "x", None).await.expect("a put");
+    }
+    let mut standby = start_standby(1, &etcd.url(), &[]).await;
+    until_equal_at(&standby, 4).await;
+    standby.node_mut(1).kill();
+    etcd.node.kill();
+    let mut source = etcd.run("restored").await;
+    for key in ["key", "common", "later", "later"] {
+        source.put(key, "x", None).await.expect("a put");
+    }
+    let physical = CompactionOptions::new().with_physical();
+    source.compact(5, Some(physical)).await.expect("a compaction");
+    standby.start_all().await;
+    let has_diverged = |role: &Value| role["problems"].to_string().contains("lost revisions");
+    until_role(&standby, "a refusal", has_diverged).await;
+    assert_eq!(standby.http(1).get_stale("later").await, None);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -74,10 +74,7 @@ impl<S: Source, C: Cluster> Standby<S, C> {
             let WatchMessage::Events { events, is_fragment } = watch.next().await? else {
                 return Ok(());
             };
-            // A compaction at a revision may have removed some of its events.
-            if !self.has_applied(&events, is_fragment, resumed_at)?
-                && link.compacted(0).await? < resumed_at
-            {
+            if !self.has_applied(&events, is_fragment, resumed_at)? {
                 return Err(self.diverge(source_id).await);
             }
             if let Err(Gap) = events.into_iter().try_for_each(|event| assembler.push(event)) {
@@ -96,7 +93,8 @@ impl<S: Source, C: Cluster> Standby<S, C> {
     }
 
     /// Returns whether the keys are as the last events of the store's own revision have left them. A
-    /// source that was restored, and has passed that revision again, has other events.
+    /// source that was restored, and has passed that revision again, has other events. A compaction
+    /// at the revision may remove events, but never the last of a key without the earlier ones.
     fn has_applied(&self, events: &[Event], is_fragment: bool, revision: u64) -> Worked<bool> {
         let view = self.cluster.view();
         let mut seen = BTreeSet::new();

@@ -225,7 +225,11 @@ impl RemoteWatch {
                 let key = change.key;
                 let (kind, pair) = match change.record {
                     Some(record) => (EventType::Put, KeyValue::from((key, record))),
-                    None if dropped == Some(revision) => continue,
+                    // The compaction removes the whole life of the key.
+                    None if dropped == Some(revision) => {
+                        events.retain(|it: &Event| it.kv.as_ref().is_none_or(|it| it.key != key));
+                        continue;
+                    }
                     None => {
                         let mod_revision = revision.cast_signed();
                         (EventType::Delete, KeyValue { key, mod_revision, ..KeyValue::default() })

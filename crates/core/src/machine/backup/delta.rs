@@ -3,9 +3,13 @@
 //! The standby's history is a prefix of the source's. So it lacks only the file's later records,
 //! and the deletions that the source has compacted away. Those show as keys that the file lacks.
 
-use std::{io, path::Path};
+use std::{
+    io,
+    iter::{self, Peekable},
+    path::Path,
+};
 
-use bytes::Bytes;
+use bytes::{Buf as _, Bytes};
 
 use super::{
     BackupError, Contents, KEY, Progress,
@@ -30,7 +34,7 @@ pub struct Delta {
     pub revision: u64,
     /// Last compacted revision of the file, or 0.
     pub compacted: u64,
-    /// Whether the file is of another history than the standby's, as far as one record tells.
+    /// Whether the file is of another history than the standby's, as far as its records tell.
     pub has_diverged: bool,
     /// Keys of the standby of which the file has no trace.
     vanished: Sorted,
@@ -68,18 +72,21 @@ impl Delta {
             if lacks_deletions {
                 // A copy, because the key shares its buffer with the value.
                 let key = Bytes::copy_from_slice(&change.key);
-                known.push(key, Bytes::new()).map_err(scratch_failed)?;
+                known.push(key, Trace::of(&change).encode()).map_err(scratch_failed)?;
             }
             if change.place.0 <= after {
                 last_common = Some(change);
             }
         }
         let mut vanished = Sorter::new(scratch);
-        if lacks_deletions {
-            find_vanished(view, known.finish().map_err(scratch_failed)?, &mut vanished)?;
+        let known = known.finish().map_err(scratch_failed)?;
+        let mut agrees = !lacks_deletions || compare_keys(view, after, known, &mut vanished)?;
+        if let Some(last) = last_common {
+            agrees &= has_record(view, last)?;
         }
         let vanished = vanished.finish().map_err(scratch_failed)?;
-        let has_diverged = last_common.map_or(Ok(false), |last| lacks_record(view, after, last))?;
+        // A command that had timed out may have moved the standby on.
+        let has_diverged = !agrees && view.revision()? == after;
         Ok(Self { after, revision, compacted: contents.compacted, has_diverged, vanished })
     }
 
@@ -138,31 +145,75 @@ fn copied(Change { key, place: (revision, sub), after }: Change) -> CopiedChange
     }
 }
 
-/// Returns whether a standby at the revision `after` lacks the file's last record up to there. No
-/// compaction removes a later record of the same key first.
-fn lacks_record<E: Engine>(view: &View<E>, after: u64, last: Change) -> Result<bool, BackupError> {
+/// Returns whether the standby has the file's last record up to its own revision.
+fn has_record<E: Engine>(view: &View<E>, last: Change) -> Result<bool, BackupError> {
     let Change { key, place, after: theirs } = last;
     let own = view.get(&key)?.map(|record| (record.mod_revision, record.value));
-    // A command that had timed out may have moved the standby on.
-    Ok(own != theirs.map(|record| (place.0, record.value)) && view.revision()? == after)
+    Ok(own == theirs.map(|record| (place.0, record.value)))
 }
 
-/// Adds the keys of the standby that are not among the `known` ones.
-fn find_vanished<E: Engine>(
+/// A record of the file without its key and value. The order is that of the history.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Trace {
+    revision: u64,
+    sub: u32,
+    is_put: bool,
+}
+
+impl Trace {
+    fn of(change: &Change) -> Self {
+        Self { revision: change.place.0, sub: change.place.1, is_put: change.after.is_some() }
+    }
+
+    fn encode(self) -> Bytes {
+        [&self.revision.to_be_bytes()[..], &self.sub.to_be_bytes(), &[self.is_put.into()]]
+            .concat()
+            .into()
+    }
+
+    fn decode(mut bytes: Bytes) -> Self {
+        Self { revision: bytes.get_u64(), sub: bytes.get_u32(), is_put: bytes.get_u8() != 0 }
+    }
+}
+
+/// Takes the traces of the next key, unless it is behind `until`. Returns the key and its last trace
+/// up to the revision `after`.
+fn next_key(
+    known: &mut Peekable<Sorted>,
+    until: Option<&[u8]>,
+    after: u64,
+) -> io::Result<Option<(Bytes, Option<Trace>)>> {
+    let is_behind = |key: &Bytes| until.is_some_and(|until| **key > *until);
+    let first = known.next_if(|next| !matches!(next, Ok((key, _)) if is_behind(key)));
+    let Some((key, first)) = first.transpose()? else { return Ok(None) };
+    let others =
+        iter::from_fn(|| known.next_if(|it| matches!(it, Ok((it, _)) if *it == key))?.ok());
+    let traces = iter::once(first).chain(others.map(|(_, trace)| trace)).map(Trace::decode);
+    let last = traces.filter(|trace| trace.revision <= after).max();
+    Ok(Some((key, last)))
+}
+
+/// Adds the keys of the standby that are not among the `known` ones to `vanished`. Returns whether
+/// each key is as the file's last record up to the standby's revision has left it. No compaction
+/// removes a later record of a key first, so in one history that holds.
+fn compare_keys<E: Engine>(
     view: &View<E>,
+    after: u64,
     known: Sorted,
     vanished: &mut Sorter,
-) -> Result<(), BackupError> {
+) -> Result<bool, BackupError> {
     let mut known = known.peekable();
-    let mut examine = |key: &[u8]| -> io::Result<()> {
-        while let Some(passed) = known.next_if(|next| !matches!(next, Ok((it, _)) if **it >= *key))
-        {
-            passed?;
+    let mut agrees = true;
+    // Takes a key of the standby with its revision, or `None` behind the last.
+    let mut examine = |own: Option<(&[u8], u64)>| -> io::Result<()> {
+        while let Some((key, last)) = next_key(&mut known, own.map(|(key, _)| key), after)? {
+            let own_revision = own.filter(|(own, _)| **own == *key).map(|(_, revision)| revision);
+            agrees &= last.is_none_or(|last| own_revision == last.is_put.then_some(last.revision));
+            if own_revision.is_some() {
+                return Ok(());
+            }
         }
-        if matches!(known.peek(), Some(Ok((next, _))) if **next == *key) {
-            return Ok(());
-        }
-        vanished.push(Bytes::copy_from_slice(key), Bytes::new())
+        own.map_or(Ok(()), |(key, _)| vanished.push(Bytes::copy_from_slice(key), Bytes::new()))
     };
     let everything = RangeRequest {
         key: "\0".into(),
@@ -172,9 +223,10 @@ fn find_vanished<E: Engine>(
     };
     let mut result = Ok(());
     let streamed = view.stream(&everything, &mut |pair| {
-        result = examine(pair.key);
+        result = examine(Some((pair.key, pair.mod_revision)));
         result.is_ok()
     })?;
     streamed.map_err(|why| BackupError::Unfit(format!("the keys cannot be read: {why:?}")))?;
-    result.map_err(scratch_failed)
+    result.and_then(|()| examine(None)).map_err(scratch_failed)?;
+    Ok(agrees)
 }
