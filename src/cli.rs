@@ -6,6 +6,7 @@
 //! [`Fatal`] like any other failed start.
 
 mod addresses;
+mod backup;
 mod bench;
 mod cert;
 mod client;
@@ -43,6 +44,10 @@ use crate::{
 };
 
 pub use addresses::AddressArgs;
+pub use backup::{
+    ArchiveArgs, BackupArgs, BackupCommand, ExportMomentArgs, MomentArgs, RehearsalArgs,
+    RestoreMomentArgs, Target,
+};
 pub use bench::BenchArgs;
 pub use cert::{CaArgs, CertCommand, ClientCertArgs, MemberArgs, OutputArgs};
 pub use client::{ClientArgs, Secret};
@@ -53,7 +58,9 @@ pub use manual::{CompletionsArgs, ManArgs};
 pub use membership::MembershipArgs;
 pub use playground::PlaygroundArgs;
 pub use settings::{Refusal, Settings};
-pub use snapshot::{ImportArgs, RestoreArgs, SaveArgs, SnapshotCommand, StatusArgs, VerifyArgs};
+pub use snapshot::{
+    ImportArgs, NewMemberArgs, RestoreArgs, SaveArgs, SnapshotCommand, StatusArgs, VerifyArgs,
+};
 pub use tls::TlsArgs;
 pub use users::AuthArgs;
 pub use web::WebArgs;
@@ -64,9 +71,8 @@ const MIN_RETENTION: Duration = Duration::from_secs(1);
 /// Maximum retention of periodic compaction. A longer one is probably a wrong unit.
 const MAX_RETENTION: Duration = Duration::from_secs(10 * 366 * 24 * 3600);
 
-const AFTER_SHORT_HELP: &str = "\
-Without a command, metastore runs a node: `metastore --help` lists its options.
-`metastore help COMMAND` explains a command, with an example.";
+const AFTER_SHORT_HELP: &str =
+    "Without a command it runs a node: see `metastore --help`, or `help COMMAND`.";
 
 const AFTER_HELP: &str = "\
 Durations are written 250ms, 5s, 1m30s, 1h or 7d; a bare number is milliseconds.
@@ -91,6 +97,7 @@ The second of three:
 /// A replicated key-value store you can curl, on Raft and RocksDB.
 #[derive(Debug, Clone, Parser)]
 #[command(name = "metastore", version = BUILD, max_term_width = 100)]
+#[command(override_usage = "metastore [OPTIONS | COMMAND]")]
 #[command(after_help = AFTER_SHORT_HELP, after_long_help = AFTER_HELP)]
 #[command(mut_args = |option| option.hide_short_help(true))]
 #[command(mut_subcommands = with_examples)]
@@ -108,7 +115,7 @@ pub struct Cli {
 /// Gives the tools the same kind of help as the commands of the client.
 fn with_examples(command: clap::Command) -> clap::Command {
     match command.get_name() {
-        "bench" | "cert" | "completions" | "man" | "playground" | "snapshot" => {
+        "backup" | "bench" | "cert" | "completions" | "man" | "playground" | "snapshot" => {
             metastore_ctl::with_help(command)
         }
         _ => command,
@@ -121,6 +128,9 @@ pub enum Command {
     /// Commands of the client.
     #[command(flatten)]
     Client(ClientCommand),
+    /// Restore or export any moment from a continuous back-up.
+    #[command(subcommand)]
+    Backup(BackupCommand),
     /// Measure the throughput and latency of metastore or etcd.
     Bench(BenchArgs),
     /// Make certificates for TLS: of a CA, a member or a client.
@@ -147,6 +157,7 @@ impl Command {
     /// Returns the reason why the command failed.
     pub fn run(self) -> Result<(), Fatal> {
         match self {
+            Self::Backup(command) => command.run(),
             Self::Bench(bench) => bench.run(),
             Self::Cert(command) => command.run(),
             Self::Client(command) => command.run(),
@@ -328,6 +339,10 @@ pub struct Args {
     #[command(flatten)]
     pub membership: MembershipArgs,
 
+    /// Options of a continuous back-up.
+    #[command(flatten)]
+    pub backup: BackupArgs,
+
     /// Options of a standby.
     #[command(flatten)]
     pub follow: FollowArgs,
@@ -386,6 +401,7 @@ impl Args {
             force_new_cluster: false,
             healing: None,
             follow: self.follow.into_config()?,
+            backup: self.backup.into_config()?,
             leader_priority: DEFAULT_PRIORITY,
             etcd_member: None,
             host,

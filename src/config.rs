@@ -4,6 +4,7 @@
 //! Each component takes only the values it needs.
 
 mod addresses;
+mod backup;
 mod etcd_member;
 mod follow;
 mod healing;
@@ -21,6 +22,7 @@ use std::{path::PathBuf, time::Duration};
 use crate::error::Fatal;
 
 pub use addresses::Addresses;
+pub use backup::{Backup, BackupUrl, Cloud, Recipient};
 pub use etcd_member::{EtcdMember, derive_cluster_id, derive_member_id, member_urls};
 pub use follow::Follow;
 pub use healing::{DEFAULT_REPLACEMENT_LIMIT, Healing};
@@ -105,6 +107,8 @@ pub struct Config {
     pub healing: Option<Healing>,
     /// Present if the cluster is to be a standby of another one.
     pub follow: Option<Follow>,
+    /// Present if the cluster keeps a continuous back-up.
+    pub backup: Option<Backup>,
     /// The lead moves to members with a higher number.
     pub leader_priority: u16,
     /// Name and further settings of a member that was started with etcd's command line.

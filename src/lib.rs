@@ -30,7 +30,7 @@
 //! the first. `tests/tidy.rs` enforces this.
 //!
 //! ```text
-//! error, config, proto <- storage | net <- machine | raftlog <- replica | lifecycle | watch | lease | check | standby <- transport <- node <- api <- run | snapshot | cert | playground <- cli, main
+//! error, config, proto <- storage | net <- machine | raftlog <- replica | lifecycle | watch | lease | check | standby | archive <- transport | bucket <- node <- api <- run | snapshot | backup | cert | playground <- cli, main
 //! ```
 //!
 //! | module | job |
@@ -49,12 +49,15 @@
 //! | [`lease`] | the leader's clock for all leases |
 //! | [`check`] | consistency check: compares the state hashes of the members |
 //! | [`standby`] | follows another cluster, compares the hashes, and runs a promotion |
+//! | [`archive`] | the continuous back-up: uploads the log and bases, prunes and restores them |
+//! | [`bucket`] | the object store of an archive, and its encryption |
 //! | [`net`] | listening, connections and TLS, for the client port and the peer port |
 //! | [`transport`] | streams, calls and snapshots between members |
 //! | [`node`] | threads, start and stop; [`Handle`](node::Handle) is the interface for the API |
 //! | [`api`] | the client port: HTTP for curl, gRPC for etcd's clients, etcd's JSON gateway |
 //! | [`run`] | runs a node and its API as one process |
 //! | [`snapshot`] | the commands `snapshot save`, `status` and `restore` |
+//! | [`backup`] | the commands `backup list`, `restore`, `verify` and `export` |
 //! | [`cert`] | the commands `cert ca`, `member` and `client` |
 //! | [`playground`] | the command `playground`: a local cluster to try and to break |
 //!
@@ -145,6 +148,13 @@
 //! read-only meanwhile, so nothing else makes a revision. [`standby`] explains why a promotion loses
 //! nothing.
 //!
+//! # How any second is restored
+//!
+//! The leader writes its time into each entry, and the state machine keeps it with the user as the
+//! stamp of the revisions. With `--backup-url`, the leader also uploads the applied entries every few
+//! seconds, and a checkpoint as the log grows. A restore replays the entries up to a time on such a
+//! base. [`archive`] explains why histories never mix, and why pruning deletes nothing that is needed.
+//!
 //! # Why a failed write gets 503 or 504
 //!
 //! 503 means "not applied" and guarantees that a retry is safe. It is given only if the command was
@@ -155,6 +165,8 @@
 extern crate metastore_core;
 
 pub mod api;
+pub mod backup;
+pub mod bucket;
 pub mod cert;
 pub mod cli;
 pub mod config;
@@ -165,13 +177,16 @@ pub mod metrics;
 pub mod net;
 pub mod node;
 pub mod playground;
+mod progress;
 pub mod run;
 pub mod snapshot;
 pub mod storage;
 pub mod transport;
 pub mod version;
 
-pub use metastore_core::{check, lease, machine, mutants, raftlog, replica, standby, watch};
+pub use metastore_core::{
+    archive, check, lease, machine, mutants, raftlog, replica, standby, watch,
+};
 
 #[doc(hidden)]
 pub use transport::fuzzing;

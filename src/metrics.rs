@@ -3,6 +3,7 @@
 //! Components hold a clone of [`Metrics`] and update it as they work. Values that the node's status
 //! already contains are passed as samples at each scrape.
 
+mod backup;
 mod calls;
 mod certificates;
 mod etcd;
@@ -41,6 +42,7 @@ use latencies::Latencies;
 use process::{open_files, resident_bytes};
 use sheet::Sheet;
 
+pub use backup::{BackupProgress, BackupStatus};
 pub use calls::{CallCounters, MessageCount, MethodCounters};
 pub use certificates::{CertificateExpiries, CertificateExpiry};
 pub use etcd::EtcdSample;

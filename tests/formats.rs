@@ -2,7 +2,7 @@
 //!
 //! `tests/fixtures` has a directory for each set of format versions that ever existed. It holds the
 //! data directory of a one-node cluster as it was written then, the responses that clients got
-//! about it, and messages byte by byte. Every later version must read all of them. A change of the
+//! about it, its continuous back-up, and messages byte by byte. Every later version must read all of them. A change of the
 //! current format that does not raise a version fails here.
 
 #[path = "formats/compressed.rs"]
@@ -21,6 +21,8 @@ mod refusals;
 mod replication;
 #[path = "formats/samples.rs"]
 mod samples;
+#[path = "formats/stamps.rs"]
+mod stamps;
 #[path = "formats/users.rs"]
 mod users;
 

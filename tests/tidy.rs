@@ -12,14 +12,24 @@ use std::{
 /// Modules by layer. A module may use those in the lines above its own. Modules in the first line
 /// may also use each other, those in any other line may not.
 const LAYERS: &[&[&str]] = &[
-    &["error", "config", "proto", "metrics", "logging", "mutants", "version", "processor"],
+    &[
+        "error",
+        "config",
+        "proto",
+        "metrics",
+        "logging",
+        "mutants",
+        "version",
+        "processor",
+        "progress",
+    ],
     &["storage", "net"],
     &["machine", "raftlog"],
-    &["replica", "lifecycle", "watch", "lease", "check", "standby"],
-    &["transport"],
+    &["replica", "lifecycle", "watch", "lease", "check", "standby", "archive"],
+    &["transport", "bucket"],
     &["node"],
     &["api"],
-    &["run", "snapshot", "cert", "playground"],
+    &["run", "snapshot", "backup", "cert", "playground"],
     &["cli"],
 ];
 

@@ -7,7 +7,7 @@ use prost::Message;
 /// Import paths; etcd's files import each other without a directory.
 const INCLUDES: [&str; 2] = ["etcd", "."];
 
-const FILES: [&str; 9] = [
+const FILES: [&str; 11] = [
     "etcd/kv.proto",
     "etcd/auth.proto",
     "etcd/lease.proto",
@@ -15,6 +15,8 @@ const FILES: [&str; 9] = [
     "etcd/v3lock.proto",
     "etcd/v3election.proto",
     "etcd/health.proto",
+    "archive.proto",
+    "history.proto",
     "replication.proto",
     "metastore.proto",
 ];

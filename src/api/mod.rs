@@ -25,6 +25,7 @@ mod reads;
 mod registry;
 mod restricted;
 mod slow;
+mod stamps;
 mod turn;
 
 use std::{pin::pin, sync::Arc, time::Duration};

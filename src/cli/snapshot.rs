@@ -13,6 +13,7 @@ use crate::{
     config::{parse_count, parse_id},
     error::Fatal,
     machine::Revisions,
+    node::NewMember,
     snapshot::{Import, Restore, Rotation, Save, Source, Status, Verify},
 };
 
@@ -121,20 +122,9 @@ pub struct RestoreArgs {
     #[arg(long, value_name = "DIR")]
     pub dir: Option<PathBuf>,
 
-    /// Directory for data; {data-dir}/{id} is created and must not exist.
-    #[arg(long, env = "METASTORE_DATA_DIR", hide_env = true, value_name = "DIR")]
-    #[arg(default_value = "data")]
-    pub data_dir: PathBuf,
-
-    /// Id of the new cluster's member, 1 or higher.
-    #[arg(long, env = "METASTORE_ID", hide_env = true, value_name = "N", default_value = "1")]
-    #[arg(value_parser = parse_id)]
-    pub id: u64,
-
-    /// Peer URL of the new cluster's member.
-    #[arg(long, env = "METASTORE_CLUSTER", hide_env = true, value_name = "URL")]
-    #[arg(default_value = "http://127.0.0.1:12379")]
-    pub cluster: String,
+    /// Member of the new cluster.
+    #[command(flatten)]
+    pub member: NewMemberArgs,
 
     /// Accept a file with a wrong checksum or without one, such as a file copied from a data
     /// directory of etcd.
@@ -154,6 +144,31 @@ pub struct RestoreArgs {
     /// Format of the result.
     #[command(flatten)]
     pub format: FormatOption,
+}
+
+/// Options for the only member of a restored cluster.
+#[derive(Debug, Clone, Args)]
+pub struct NewMemberArgs {
+    /// Directory for data; {data-dir}/{id} is created and must not exist.
+    #[arg(long, env = "METASTORE_DATA_DIR", hide_env = true, value_name = "DIR")]
+    #[arg(default_value = "data")]
+    pub data_dir: PathBuf,
+
+    /// Id of the new cluster's member, 1 or higher.
+    #[arg(long, env = "METASTORE_ID", hide_env = true, value_name = "N", default_value = "1")]
+    #[arg(value_parser = parse_id)]
+    pub id: u64,
+
+    /// Peer URL of the new cluster's member.
+    #[arg(long, env = "METASTORE_CLUSTER", hide_env = true, value_name = "URL")]
+    #[arg(default_value = "http://127.0.0.1:12379")]
+    pub cluster: String,
+}
+
+impl NewMemberArgs {
+    pub(super) fn into_member(self) -> Result<NewMember, Fatal> {
+        NewMember::new(self.data_dir, self.id, &self.cluster)
+    }
 }
 
 impl SnapshotCommand {
@@ -206,9 +221,9 @@ impl RestoreArgs {
         let rotation = Rotation { dir: self.dir.unwrap_or_default(), keep: None };
         Ok(Restore {
             file: self.file.map_or_else(|| rotation.newest(), Ok)?,
-            data_dir: self.data_dir,
-            id: self.id,
-            cluster: self.cluster,
+            data_dir: self.member.data_dir,
+            id: self.member.id,
+            cluster: self.member.cluster,
             skip_hash_check: self.skip_hash_check,
             revisions: Revisions { bump: self.bump_revision, mark_compacted: self.mark_compacted },
         })

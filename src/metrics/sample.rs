@@ -5,7 +5,7 @@ use std::sync::Arc;
 use prometheus_client::{metrics::gauge::ConstGauge, registry::Metric};
 
 use super::{
-    DatabaseSample, MetricSet, NodeStatus, PeerTraffic, replication,
+    DatabaseSample, MetricSet, NodeStatus, PeerTraffic, backup, replication,
     sheet::{Labels, Sheet},
 };
 
@@ -74,6 +74,7 @@ impl Sample {
         sheet.series("metastore_alarm", "1 while this alarm of this member is raised", alarms);
 
         replication::write(self.node.replication.as_ref(), sheet);
+        backup::write(self.node.backup.as_ref(), sheet);
 
         let peer = |id: u64| vec![("peer", id.to_string())];
         let sent = self.by_peer(peer, |it| it.sent_bytes.clone());

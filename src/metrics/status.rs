@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::{Serialize, Serializer};
 
-use super::ReplicationStatus;
+use super::{BackupStatus, ReplicationStatus};
 
 /// Status of a node and its view of the cluster. The names of the fields are part of the HTTP API.
 #[derive(Debug, Clone, Default, Serialize)]
@@ -43,6 +43,9 @@ pub struct NodeStatus {
     /// Role of the cluster, unless it is a primary that was never a standby.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub replication: Option<ReplicationStatus>,
+    /// State of the continuous back-up, if this member was started with one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub backup: Option<BackupStatus>,
     /// Time since the process started.
     #[serde(rename = "uptime_s", serialize_with = "whole_seconds")]
     pub uptime: Duration,

@@ -15,9 +15,9 @@ use tokio::{
 };
 
 use super::{
-    applied::Applied, closing::StreamShutdown, corruption::CorruptionMark, forwarding::Start,
-    lease::pump::KeeperQuery, read_only::ReplicationWatch, standby::SourceClock, tokens::Tokens,
-    waiters::Waiters, watch::control::WatchStreams,
+    applied::Applied, archiving::BackupReport, closing::StreamShutdown, corruption::CorruptionMark,
+    forwarding::Start, lease::pump::KeeperQuery, read_only::ReplicationWatch, standby::SourceClock,
+    tokens::Tokens, waiters::Waiters, watch::control::WatchStreams,
 };
 use crate::{
     check::Report,
@@ -55,6 +55,8 @@ pub(super) struct NodeState {
     pub joins: bool,
     /// Whether the node was started with a source to follow.
     pub follows: bool,
+    /// Whether the node was started with a continuous back-up.
+    pub has_backup: bool,
     pub phase: watch::Sender<Phase>,
     /// Users and roles of the present state; `None` before the first.
     pub users: watch::Sender<Option<Arc<SharedAuth>>>,
@@ -109,6 +111,7 @@ pub(super) struct Running {
     pub corruption_mark: CorruptionMark,
     pub replication: ReplicationWatch,
     pub source_clock: SourceClock,
+    pub backup: BackupReport,
     /// Sends the members' state hashes to the consistency check.
     pub reports: mpsc::Sender<Report>,
 }
@@ -325,6 +328,7 @@ impl Handle {
             learner,
             doubt: running.inbox.suspension(),
             replication: self.replication_status(&running),
+            backup: self.shared.has_backup.then(|| running.backup.status()),
             db_size_bytes: databases.raft.size_bytes() + databases.state.size_bytes(),
             pending_proposals: status.pending_proposals as u64,
             peers: status

@@ -20,6 +20,7 @@
 //! | `corruption` | stops serving while the CORRUPT alarm names this member |
 //! | `read_only` | refuses what a frozen cluster or a standby must not serve |
 //! | `standby` | runs the tasks of a standby, and connects them to its source |
+//! | `archiving` | runs the tasks of the continuous back-up |
 //! | `overview` | collects the members' reports about themselves |
 //! | `service` | answers the calls of peers |
 //! | `admission` | admits members that heal themselves |
@@ -37,6 +38,7 @@
 mod admission;
 mod applied;
 mod apply_thread;
+mod archiving;
 mod check;
 mod closing;
 mod corruption;
@@ -102,9 +104,10 @@ pub use overview::Overview;
 pub use role::Leadership;
 pub use start::{
     interfaces::main_address,
+    new_member::{NewMember, REHEARSAL_URL},
     restored::{
         check_no_restore, check_not_restoring, create_complete, found_continued, found_imported,
-        found_restored,
+        found_on_files, found_restored,
     },
 };
 pub use users::Enforcement;
@@ -201,6 +204,7 @@ impl Node {
                 started: Instant::now(),
                 joins: config.join,
                 follows: config.follow.is_some(),
+                has_backup: config.backup.is_some(),
                 phase: observed::Sender::new(forming),
                 users: observed::Sender::new(None),
                 closing: StreamShutdown::default(),

@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use metastore_client::time::now_ms;
 use raft::{StateRole, eraftpb::Message};
 use slog::Logger;
 use tokio::{
@@ -119,6 +120,7 @@ impl RaftTask {
                 self.replica.handle(Event::Announce, &mut effects)?;
             }
             self.replica.handle(Event::Time(now - start), &mut effects)?;
+            self.replica.handle(Event::WallClock(now_ms()), &mut effects)?;
             self.replica.flush(&mut effects)?;
             let is_to_announce = self.replica.is_to_announce();
             announce_at = is_to_announce

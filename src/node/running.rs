@@ -12,6 +12,7 @@ use super::{
     Parts,
     applied::Applied,
     apply_thread::{ApplyTask, ApplyThread, Newest},
+    archiving::{self, BackupReport},
     check::{
         task::CheckInputs,
         thread::{CheckThread, Wiring},
@@ -102,6 +103,7 @@ impl Parts {
             corruption_mark,
             replication,
             source_clock: SourceClock::new(),
+            backup: BackupReport::default(),
             reports: check.reports,
         };
         let threads = (log_thread, apply_thread, snapshot_thread, raft_task, check.thread);
@@ -167,6 +169,15 @@ impl Parts {
         let running = Arc::new(running);
         self.handle.shared.phase.send_replace(Phase::Running(Arc::clone(&running)));
         self.start_lease_keeper(Arc::clone(&running), leases, lease_questions);
+        if let Some(backup) = self.config.backup.clone() {
+            let thread = archiving::Thread {
+                backup,
+                parts: Arc::clone(self),
+                running: Arc::clone(&running),
+                checked: checking.own.clone(),
+            };
+            self.spawn("backup", move || thread.run())?;
+        }
         self.start_checking(Arc::clone(&running), checking);
         self.start_addresses(Arc::clone(&running));
         if let Some(follow) = self.config.follow.clone() {
@@ -218,6 +229,7 @@ impl Parts {
             catchup_entries: self.config.snapshot_catchup_entries,
             protocol: machine.protocol(),
             leader_priority: self.config.leader_priority,
+            has_archive: self.config.backup.is_some(),
             guards_removals: self
                 .config
                 .etcd_member

@@ -2,7 +2,6 @@
 //! cluster from it.
 
 mod etcd_dir;
-mod progress;
 mod restore;
 mod rotation;
 mod save;
@@ -16,6 +15,7 @@ use crate::{
     config::check_path,
     error::Fatal,
     machine::{self, BackupError, Contents, Imported, Revisions},
+    progress::Progress,
     storage::{
         bolt::{self, Reader},
         rocks::RocksEngine,
@@ -30,8 +30,6 @@ pub use save::Save;
 pub use source::Source;
 pub use status::Status;
 pub use verify::Verify;
-
-use progress::Progress;
 
 /// Refuses standard input, because a snapshot needs random access, and paths that only a shell
 /// understands.

@@ -6,10 +6,9 @@ use serde_json::json;
 
 use super::{Report, check_file, contents, failed, import};
 use crate::{
-    config::{check_path, parse_cluster},
     error::Fatal,
     machine::{Contents, Imported, Revisions},
-    node,
+    node::{self, NewMember},
     storage::bolt::{Trailer, trailing_sha256},
 };
 
@@ -39,8 +38,7 @@ impl Restore {
     /// users, if the directory exists, or if the disk refuses a write.
     pub fn run(self) -> Result<Report, Fatal> {
         check_file(&self.file)?;
-        check_path("--data-dir", &self.data_dir)?;
-        let peer_url = self.peer_url()?;
+        let member = NewMember::new(self.data_dir.clone(), self.id, &self.cluster)?;
         let Revisions { bump, mark_compacted } = self.revisions;
         if (bump > 0) != mark_compacted {
             return Err(Fatal::new(
@@ -52,46 +50,16 @@ impl Restore {
         if !self.skip_hash_check {
             check_hash(&self.file)?;
         }
-        if node::MemberDir::new(&self.data_dir)?.has_etcd_member() {
-            let what =
-                format!("{} holds a member that was started as etcd", self.data_dir.display());
-            return Err(Fatal::new(what, "name another --data-dir, or move that member away"));
-        }
+        let root = member.root()?;
         let (reader, contents) = contents(&self.file)?;
-        let root = self.data_dir.join(self.id.to_string());
-        let (identity, imported) = node::found_restored(&root, self.id, &peer_url, |engine| {
-            import(&self.file, engine, &reader, &contents, self.revisions)
-        })?;
-        Ok(self.report(&contents, identity.cluster_id, imported, &peer_url))
+        let (identity, imported) =
+            node::found_restored(&root, self.id, &member.peer_url, |engine| {
+                import(&self.file, engine, &reader, &contents, self.revisions)
+            })?;
+        Ok(member.with_start(self.report(&contents, identity.cluster_id, imported)))
     }
 
-    /// Returns the peer URL from the only entry of `--cluster`.
-    fn peer_url(&self) -> Result<String, Fatal> {
-        if self.id == 0 {
-            return Err(Fatal::new("--id is 0", "ids count from 1"));
-        }
-        let mut entries = parse_cluster(&self.cluster)?;
-        let is_named = !self.cluster.trim_start().starts_with("http");
-        match (entries.pop(), entries.is_empty()) {
-            (Some(entry), true) if !is_named || entry.id == self.id => Ok(entry.url),
-            (_, true) => Err(Fatal::new(
-                format!("--cluster does not name member {}", self.id),
-                "give the peer URL of the member that --id names",
-            )),
-            _ => Err(Fatal::new(
-                "--cluster lists more than one member, but a restored cluster begins with one",
-                "give the peer URL of the first, and add the others once it runs",
-            )),
-        }
-    }
-
-    fn report(
-        &self,
-        contents: &Contents,
-        cluster_id: u64,
-        imported: Imported,
-        peer_url: &str,
-    ) -> Report {
+    fn report(&self, contents: &Contents, cluster_id: u64, imported: Imported) -> Report {
         let (id, dir) = (self.id, self.data_dir.display());
         let Imported { revision, keys, leases, detached, .. } = imported;
         let mut lines = vec![format!(
@@ -109,12 +77,8 @@ impl Restore {
                  without a lease"
             ));
         }
-        lines.push(format!(
-            "start it with: metastore --id {id} --data-dir {dir} --cluster {id}={peer_url}"
-        ));
         let json = json!({
-            "file": self.file.to_string_lossy(), "data_dir": dir.to_string(),
-            "id": id, "id_text": id.to_string(), "peer_url": peer_url,
+            "file": self.file.to_string_lossy(),
             "revision": revision, "keys": keys, "leases": leases,
             "alarms_left_out": contents.alarms, "keys_without_their_lease": detached,
         });

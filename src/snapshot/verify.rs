@@ -14,9 +14,6 @@ use crate::{
     storage::rocks::RocksEngine,
 };
 
-/// Peer URL of the copy's member, which never starts.
-const PEER_URL: &str = "http://127.0.0.1:12379";
-
 /// Options of `snapshot verify`.
 #[derive(Debug, Clone)]
 pub struct Verify {
@@ -47,10 +44,11 @@ impl Verify {
         }
         let (reader, contents) = contents(&self.file)?;
         let unchanged = Revisions { bump: 0, mark_compacted: false };
-        let (_, imported) = node::found_restored(&dir.path().join("1"), 1, PEER_URL, |engine| {
-            let imported = import(&self.file, engine, &reader, &contents, unchanged)?;
-            compare(engine, &imported).map(|()| imported)
-        })?;
+        let (_, imported) =
+            node::found_restored(&dir.path().join("1"), 1, node::REHEARSAL_URL, |engine| {
+                let imported = import(&self.file, engine, &reader, &contents, unchanged)?;
+                compare(engine, &imported).map(|()| imported)
+            })?;
         let (file, Imported { revision, keys, leases, .. }) = (self.file.display(), imported);
         Ok(Report {
             text: format!(

@@ -317,6 +317,7 @@ async function watchesChanges() {
   await see("#live-state", "Watching");
   await put("jobs/1", "started");
   await see("#events tr", "started");
+  assert.match(await page.locator("#events tr td:last-child").innerText(), /\d:\d\d:\d\d/);
   await click("Pause");
   await put("jobs/2", "during the pause");
   await send("DELETE", "jobs/1");

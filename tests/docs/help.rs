@@ -19,7 +19,10 @@ fn check(command: &Command, parents: &str) {
         help.lines().filter(|line| line.starts_with(&format!("  {path}"))).collect();
     assert!(!examples.is_empty(), "no example in {help}");
     for example in examples {
-        let words = example.split_whitespace().take_while(|word| *word != ">");
+        let words = shlex::split(example)
+            .expect("a line of shell")
+            .into_iter()
+            .take_while(|word| word != ">");
         let parsed = Settings::read(words.map(OsString::from), []);
         assert!(
             parsed.as_ref().is_ok_and(|settings| settings.warnings.is_empty()),

@@ -2,6 +2,7 @@
 
 use std::{fs, path::Path};
 
+use metastore_client::time;
 use reqwest::Method;
 use rustix::fs::{FlockOperation, flock};
 use serde_json::{Value, json};
@@ -9,8 +10,8 @@ use tempfile::TempDir;
 
 use super::{
     contents::{self, Contents, gateway},
-    every_version,
-    process::Node,
+    every_version, present,
+    process::{Node, eventually, report},
     users,
 };
 
@@ -22,6 +23,7 @@ const PEER_URL: &str = "http://127.0.0.1:12990";
 const CLIENT_URL: &str = "http://127.0.0.1:12991";
 
 const DATA: &str = "data";
+const ARCHIVE: &str = "archive";
 const CONTENTS: &str = "contents.json";
 
 /// Prefixes of the files that are not copied: RocksDB's text logs and its lock.
@@ -109,17 +111,37 @@ pub async fn write(dir: &Path) {
     fill(node, "one").await;
     node.stop().await;
     node.set("--snapshot-count", "100000");
+    // The archive gets the first part as its base, and the second as its log.
+    node.set("--backup-url", archive_url(dir));
+    node.set("--backup-max-lag", "200ms");
     node.start().await;
+    let base = async || node.http().try_status().await?["backup"]["base_revision"].as_u64();
+    eventually("a base", base).await;
     fill(node, "two").await;
+    let filled_at = time::utc(time::now_ms());
     let alarm = r#"{"action":"ACTIVATE","memberID":"2","alarm":"NOSPACE"}"#;
     gateway(node, "maintenance/alarm", alarm).await;
     let contents = contents::ask(node).await;
+    eventually("a current archive", async || {
+        let span: Value = serde_json::from_str(&backup(dir, &["list", "-o", "json"])).ok()?;
+        (span["last_time"].as_str()? >= filled_at.as_str()).then_some(())
+    })
+    .await;
     // The node is killed, not stopped, so that the log holds changes that the state database lacks.
     node.kill();
     copy(&node.data(), &dir.join(DATA));
     drop_room(&dir.join(DATA).join("raft"));
     let text = serde_json::to_string_pretty(&contents).expect("JSON");
     fs::write(dir.join(CONTENTS), text + "\n").expect("write the contents");
+}
+
+fn archive_url(dir: &Path) -> String {
+    format!("file://{}", dir.join(ARCHIVE).display())
+}
+
+/// Runs `metastore backup` on the archive of a version.
+fn backup(dir: &Path, arguments: &[&str]) -> String {
+    report(&[&["backup"], arguments, &["--backup-url", &archive_url(dir)]].concat())
 }
 
 /// Truncates the write-ahead logs in a directory to their written part, without the preallocated
@@ -191,5 +213,31 @@ async fn data_of_every_format_version_is_read_and_served() {
         if written.contains_key("user \"root\"") {
             users::log_in(node).await;
         }
+    }
+}
+
+#[tokio::test]
+async fn archives_of_every_format_version_are_restored() {
+    let versions = every_version().into_iter().filter(|dir| dir.join(ARCHIVE).exists());
+    let versions: Vec<_> = versions.collect();
+    assert!(versions.contains(&present()));
+    for dir in versions {
+        let text = fs::read_to_string(dir.join(CONTENTS)).expect("the contents of a version");
+        let mut written: Contents = serde_json::from_str(&text).expect("JSON");
+        // A restore founds another cluster.
+        for question in ["state hash", "GET /-/members", "alarms"] {
+            written.remove(question).expect("an answer");
+        }
+        backup(&dir, &["verify"]);
+        let mut only = Only::new();
+        let data = only.node.data();
+        let data_dir = data.parent().and_then(Path::to_str).expect("a directory");
+        backup(
+            &dir,
+            &["restore", "--bump-revision=0", "--data-dir", data_dir, "--cluster", PEER_URL],
+        );
+        only.node.start().await;
+        compare(&only.node, &written, &format!("{} restored", dir.display())).await;
+        users::log_in(&only.node).await;
     }
 }

@@ -146,8 +146,12 @@ async fn a_newer_payload_version_in_the_log_is_rejected() {
     let id = Some(RequestId { member: 1, nonce: 1, sequence: 1 });
     let newer = PROTOCOL.newest() + 1;
     append(
-        Payload { version: newer, commands: vec![Command { id, op: Some(put), caller: None }] }
-            .encode_to_vec(),
+        Payload {
+            version: newer,
+            commands: vec![Command { id, op: Some(put), caller: None }],
+            time_ms: 0,
+        }
+        .encode_to_vec(),
     );
     let line = refusal(node).await;
     let wanted = format!("a payload has version {newer}, this program reads version");

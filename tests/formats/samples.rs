@@ -95,7 +95,7 @@ pub async fn samples() -> Vec<Sample> {
     all.push(super::compressed::payload());
     all.extend(users::records().into_iter().chain([names::record()]));
     all.extend(records());
-    all.extend(super::replication::records());
+    all.extend(super::replication::records().into_iter().chain(super::stamps::samples()));
     all.extend(database_keys());
     all.extend(calls());
     all.extend(outcomes());

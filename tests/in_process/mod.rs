@@ -53,6 +53,7 @@ pub fn config(id: u64, cluster: &[ClusterEntry], dir: &TempDir) -> Config {
         force_new_cluster: false,
         healing: None,
         follow: None,
+        backup: None,
         leader_priority: 1,
         etcd_member: None,
         host: "127.0.0.1".to_owned(),

@@ -9,6 +9,8 @@
 // The tests below are separate programs otherwise, and each loads the modules that it needs.
 #![allow(clippy::duplicate_mod)]
 
+#[path = "../../crates/core/tests/archive/main.rs"]
+mod archive;
 #[path = "../../crates/core/tests/comparison.rs"]
 mod comparison;
 #[path = "../corruption_alarm.rs"]
@@ -86,10 +88,11 @@ enum Check {
     Users,
     PeerCertificate,
     Standby,
+    Archive,
 }
 
 impl Check {
-    const ALL: [Self; 13] = [
+    const ALL: [Self; 14] = [
         Self::Simulator,
         Self::Lifecycle,
         Self::Healing,
@@ -103,6 +106,7 @@ impl Check {
         Self::Users,
         Self::PeerCertificate,
         Self::Standby,
+        Self::Archive,
     ];
 
     /// Returns the name or prefix of the tests to run from this binary.
@@ -121,6 +125,7 @@ impl Check {
             Self::Users => "users::",
             Self::PeerCertificate => "peer_certificate::",
             Self::Standby => "standby::",
+            Self::Archive => "archive::",
         }
     }
 
@@ -139,6 +144,7 @@ impl Check {
             Self::Users => "users",
             Self::PeerCertificate => "peer_certificate",
             Self::Standby => "standby",
+            Self::Archive => "archive",
         }
     }
 
@@ -214,6 +220,10 @@ impl Check {
             | Mutant::KeepVanishedKeys
             | Mutant::TrustUnseenFence
             | Mutant::CopyBeforeUsers => Self::Standby,
+            Mutant::SkipEntry
+            | Mutant::ContinueForeignSpan
+            | Mutant::DeleteNeededBase
+            | Mutant::DeleteSharedChunk => Self::Archive,
             Mutant::AcceptWrongIncarnation => Self::Directory,
             _ => Self::Simulator,
         }

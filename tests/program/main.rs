@@ -2,6 +2,7 @@
 //! clients is compiled and linked once. `cargo test --test program http::` runs one suite.
 
 mod authority;
+mod backup;
 mod bench;
 mod cert;
 mod cli;
@@ -11,6 +12,7 @@ mod disk_full;
 mod etcd_command_line;
 mod etcd_conformance;
 mod grpc;
+mod history;
 mod http;
 mod place;
 mod playground;

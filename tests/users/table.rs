@@ -11,14 +11,16 @@ use std::fmt::Debug;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, future::BoxFuture, stream};
 use metastore::proto::{
-    SetRole, StandbyQuery,
+    SetRole, StandbyQuery, TimeQuery,
     authpb::{Permission, permission::Type},
     etcdserverpb::{
         auth_client::AuthClient, cluster_client::ClusterClient, kv_client::KvClient,
         lease_client::LeaseClient, maintenance_client::MaintenanceClient,
         request_op::Request as Op, watch_client::WatchClient, watch_request::RequestUnion, *,
     },
+    history_client::HistoryClient,
     standby_client::StandbyClient,
+    time_query,
     v3electionpb::{
         CampaignRequest, LeaderKey, LeaderRequest, ProclaimRequest, ResignRequest,
         election_client::ElectionClient,
@@ -403,6 +405,8 @@ fn leader() -> Option<LeaderKey> {
     Some(LeaderKey { name: text("x"), key: text("x/none"), rev: 2, lease: FREE })
 }
 
+const NOW: TimeQuery = TimeQuery { time: Some(time_query::Time::AgoMs(0)), serializable: false };
+
 /// Calls that are made on metastore only. The last one disables authentication.
 const REMAINING: &[Row] = &[
     ("RangeStream", Needs::User, stream!(KvClient.range_stream(range("a", "c")))),
@@ -431,6 +435,7 @@ const REMAINING: &[Row] = &[
         call!(ElectionClient.resign(ResignRequest { leader: leader() })),
     ),
     ("Status of a standby", Needs::User, call!(StandbyClient.status(StandbyQuery {}))),
+    ("RevisionAt", Needs::User, call!(HistoryClient.revision_at(NOW))),
     ("Describe", Needs::User, call!(StandbyClient.describe(StandbyQuery {}))),
     ("Change of the role", Needs::More, call!(StandbyClient.change(SetRole::default()))),
     ("ExportUsers", Needs::More, call!(StandbyClient.export_users(StandbyQuery {}))),

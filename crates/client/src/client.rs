@@ -8,6 +8,7 @@ use std::{error::Error as _, time::Duration};
 
 use futures_util::{Stream, StreamExt as _, stream::BoxStream};
 use hyper_util::rt::TokioIo;
+use metastore_proto::STAMPS_METADATA;
 use prost::Message;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::{
@@ -65,6 +66,8 @@ pub struct Client {
     pub has_written: bool,
     /// Whether a request that failed is sent again, where that is safe.
     pub repeats: bool,
+    /// Whether watches ask for the stamps of their events.
+    pub wants_stamps: bool,
 }
 
 impl Client {
@@ -85,6 +88,7 @@ impl Client {
             timeout,
             has_written: false,
             repeats: true,
+            wants_stamps: false,
         })
     }
 
@@ -122,6 +126,7 @@ impl Client {
             timeout: self.timeout,
             has_written: false,
             repeats: true,
+            wants_stamps: false,
         }
     }
 
@@ -280,6 +285,9 @@ impl Client {
         if matches!(mode, Mode::Read | Mode::Write) {
             // A member without a leader then refuses at once, and surely without effect.
             headers.insert("hasleader", http::HeaderValue::from_static("true"));
+        }
+        if self.wants_stamps {
+            headers.insert(STAMPS_METADATA, http::HeaderValue::from_static("true"));
         }
         Ok((channel, MetadataMap::from_headers(headers)))
     }

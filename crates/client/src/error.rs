@@ -61,6 +61,7 @@ const REMEDIES: &[(&str, &str)] = &[
     ("standby", "`metastore follow status` shows the role of the cluster"),
     ("has been compacted", "name a later revision; `metastore log` shows the history that is left"),
     ("future revision", "name an earlier revision; `metastore log -n 1` shows the newest"),
+    ("in the future", "name an earlier time, or check its zone"),
     ("permission denied", "log in with a --user whose role allows this"),
     ("space exceeded", "delete keys, run `metastore compact`, then `metastore alarm disarm`"),
     ("request is too large", "send less, or raise the members' --max-request-bytes"),

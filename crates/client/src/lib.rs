@@ -3,8 +3,9 @@
 //! An [`endpoint`] opens a [`socket`] to a member, with the settings of [`tls`], and [`login`]
 //! gets a token from it. [`client`] picks a member and decides which requests may be repeated.
 //! [`failure`] has the reasons why a member cannot be used, and [`error`] turns them and the
-//! answers of servers into one line with a remedy and an exit code. [`quantity`] and [`text`] read
-//! what people type and escape what they are shown, and a [`report`] is a result in text and JSON.
+//! answers of servers into one line with a remedy and an exit code. [`quantity`] and [`time`] read
+//! what people type, [`text`] escapes what they are shown, and a [`report`] is a result in text and
+//! JSON.
 
 pub mod client;
 pub mod endpoint;
@@ -15,6 +16,7 @@ pub mod quantity;
 pub mod report;
 pub mod socket;
 pub mod text;
+pub mod time;
 pub mod tls;
 
 pub use client::{Client, Mode};

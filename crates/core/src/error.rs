@@ -122,6 +122,36 @@ fn one_line(text: &str) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
+/// Reason why a background task cannot go on.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Trouble {
+    /// The task begins again after a pause. The text is for the operator.
+    Passing(String),
+    /// This member must stop.
+    Fatal(Fatal),
+}
+
+/// Result of a part of a task.
+pub type Worked<T> = Result<T, Trouble>;
+
+impl From<Fatal> for Trouble {
+    fn from(fatal: Fatal) -> Self {
+        Self::Fatal(fatal)
+    }
+}
+
+impl From<String> for Trouble {
+    fn from(problem: String) -> Self {
+        Self::Passing(problem)
+    }
+}
+
+impl From<&str> for Trouble {
+    fn from(problem: &str) -> Self {
+        Self::Passing(problem.to_owned())
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -2,15 +2,16 @@
 //!
 //! [`replica::Replica`] takes events and returns effects. [`machine::StateMachine`] takes log entries
 //! and returns outcomes. [`watch`], [`lease`] and [`check`] work in the same way. They reach their
-//! data through the traits of [`storage`], and a [`standby`] reaches its source through traits too.
-//! This crate has no RocksDB, no runtime and no network, so
-//! the simulator in `tests/sim` drives the very code that a member runs.
+//! data through the traits of [`storage`], as a [`standby`] reaches its source and an
+//! [`archive`] its object store. This crate has no RocksDB, no runtime and no network, so the
+//! simulators in `tests` drive the very code that a member runs.
 //!
 //! The crate `metastore` re-exports every module, and its `lib.rs` is the tour of the whole.
 
 #[macro_use]
 pub mod mutants;
 
+pub mod archive;
 pub mod check;
 pub mod error;
 pub mod lease;

@@ -288,6 +288,16 @@ mutants! {
     CopyBeforeUsers,
     /// A standby takes over from a stopped etcd whose fence it has not seen for long.
     TrustUnseenFence,
+
+    // Continuous back-up.
+    /// A new leader continues the archive one entry too late.
+    SkipEntry,
+    /// A leader continues a span whose last entry is not in its log.
+    ContinueForeignSpan,
+    /// Pruning deletes a base that the oldest kept moments need.
+    DeleteNeededBase,
+    /// Pruning deletes a chunk of an old base that a kept base reuses.
+    DeleteSharedChunk,
 }
 
 /// Environment variable that selects a mutant by its name.

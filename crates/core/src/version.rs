@@ -55,7 +55,7 @@ use crate::error::Fatal;
 
 /// Protocols that this program supports between members. The newest is also the newest version of
 /// commands that it writes into the log and reads from it.
-pub const PROTOCOL: Versions = Versions::new(1, 9);
+pub const PROTOCOL: Versions = Versions::new(1, 10);
 
 /// First protocol in which members accept commands in batches.
 pub const BATCHES: u32 = 3;
@@ -84,6 +84,9 @@ pub const KEY_INDEX: u32 = 8;
 
 /// First protocol in which a cluster can be read-only, and follow another one.
 pub const REPLICATION: u32 = 9;
+
+/// First protocol in which log entries have the leader's time, and revisions a stamp.
+pub const STAMPS: u32 = 10;
 
 /// Range of supported versions, from the oldest to the newest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

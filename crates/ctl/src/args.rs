@@ -3,8 +3,10 @@
 use std::{any::TypeId, ffi::OsString, os::unix::ffi::OsStringExt as _, time::Duration};
 
 use bytes::Bytes;
+use metastore_client::time::Time;
 
 use crate::{
+    client::Client,
     error::{Error, Result},
     output::Format,
     quantity::{parse_count, parse_duration},
@@ -61,14 +63,38 @@ pub struct Options {
 }
 
 /// Options of the commands that read keys.
-#[derive(Debug, Clone, Copy, Default, clap::Args)]
-pub struct View {
+#[derive(Debug, Clone, Copy, clap::Args)]
+pub struct ViewOptions {
     /// Read the keys as they were at this revision.
     #[arg(long, value_name = "REVISION", value_parser = revision)]
-    pub rev: Option<i64>,
+    rev: Option<i64>,
+
+    /// Read the keys as they were at this time, like 10m (ago) or "2026-01-31 14:05".
+    #[arg(long, value_name = "TIME", value_parser = Time::parse, conflicts_with = "rev")]
+    at: Option<Time>,
 
     /// Read the member's own data, which works without a majority but may be out of date.
     #[arg(long)]
+    stale: bool,
+}
+
+impl ViewOptions {
+    /// Returns the view that the options name.
+    pub async fn resolve(self, client: &mut Client) -> Result<View> {
+        let rev = match self.at {
+            Some(time) => Some(client.revision_at(time, self.stale).await?),
+            None => self.rev,
+        };
+        Ok(View { rev, stale: self.stale })
+    }
+}
+
+/// State of the store that a read shows.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct View {
+    /// Revision to read at; `None` for the newest.
+    pub rev: Option<i64>,
+    /// Whether the member's own data will do.
     pub stale: bool,
 }
 
@@ -84,7 +110,7 @@ impl From<OsString> for Raw {
 
 impl Raw {
     /// Returns the operand as a key, which cannot be empty.
-    pub fn key(&self) -> Result<Bytes> {
+    pub(crate) fn key(&self) -> Result<Bytes> {
         if self.0.is_empty() {
             return Err(Error::usage("the key is empty", "name a key"));
         }

@@ -1,22 +1,25 @@
 //! `log` and `revert`, which work back to the last compaction.
 
-use std::cmp::Ordering;
-
-use metastore_proto::mvccpb::{Event, KeyValue};
+use metastore_client::time::{Moment, Time, local};
+use metastore_proto::{
+    Stamp,
+    mvccpb::{Event, KeyValue, event::EventType},
+};
 use tokio::time::timeout;
 
 use crate::{
     args::{self, Raw, View},
     client::Client,
+    diff,
     error::{Error, Result},
     leased::{LeaseGuard, LeaseRule},
     output::{Output, keys, note, shown},
     plan::{Consent, Plan},
     quantity::parse_count,
-    scan::{Scan, Span},
+    scan::{Scan, Span, Versions},
     spool::Spool,
-    status,
-    watch::{self, Watcher, changed_at},
+    status, times,
+    watch::{Watcher, changed_at, event_json, event_text},
 };
 
 /// Revision of the first write to a store.
@@ -41,14 +44,40 @@ pub struct Log {
     /// Go back from this revision [default: the newest].
     #[arg(long, value_name = "REVISION", value_parser = args::revision)]
     rev: Option<i64>,
+    /// Go back from this time, like 10m (ago) or "2026-01-31 14:05".
+    #[arg(long, value_name = "TIME", value_parser = Time::parse, conflicts_with = "rev")]
+    #[arg(visible_alias = "until")]
+    at: Option<Time>,
+    /// Go back only to this time.
+    #[arg(long, value_name = "TIME", value_parser = Time::parse)]
+    since: Option<Time>,
+    /// Show only the changes of this user.
+    #[arg(long, value_name = "USER", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    by: Option<String>,
+    /// Show how each value has changed.
+    #[arg(short, long)]
+    patch: bool,
+}
+
+/// Change of a key, as it waits to be shown.
+#[derive(Clone, PartialEq, prost::Message)]
+struct LoggedChange {
+    #[prost(message, required, tag = 1)]
+    event: Event,
+    #[prost(message, optional, tag = 2)]
+    stamp: Option<Stamp>,
 }
 
 impl Log {
     /// Watches only run forwards, so the log reads windows of revisions and reverses each.
     pub(crate) async fn run(self, client: &mut Client, out: &mut Output) -> Result<()> {
-        let prefix = self.prefix.unwrap_or_default();
+        let prefix = self.prefix.clone().unwrap_or_default();
         let span = if self.exact { Span::key(prefix.key()?) } else { Span::prefix(&prefix.0) };
-        let mut last = client.revision(&span, View { rev: self.rev, stale: false }).await?;
+        let mut last = match self.at {
+            Some(time) => client.revision_at(time, false).await?,
+            None => client.revision(&span, View { rev: self.rev, stale: false }).await?,
+        };
+        let wanted = self.oldest_wanted(client).await?;
         let polls = match status::of(client).await {
             Ok(status) => has_ordered_progress(&status.version),
             // Only versions from 3.6 on keep their status from users.
@@ -58,30 +87,74 @@ impl Log {
         // Without progress notifications, only an event shows that a window is complete. Every
         // revision has one for some key.
         let watched = if polls { span.clone() } else { Span::prefix(b"") };
-        let (mut oldest, mut length) = (FIRST_WRITE, FIRST_WINDOW);
+        let mut oldest = wanted;
+        let mut length = FIRST_WINDOW;
         let mut left = self.limit.unwrap_or(usize::MAX);
         while last >= oldest && left > 0 {
             let first = oldest.max(last - length + 1);
             let mut watcher = Watcher::new(watched.clone(), first);
             watcher.polls = polls;
-            let events = window(client, &mut watcher, &span, last).await;
+            watcher.wants_previous = self.patch;
+            let selects = |change: &LoggedChange| self.selects(&span, change);
+            let changes = window(client, &mut watcher, last, selects).await;
             if let Some(compacted) = watcher.compacted {
                 oldest = compacted + 1;
                 continue;
             }
             drop(watcher);
-            let mut events = events?;
-            while let Some(event) = events.pop_back()?.filter(|_| left > 0) {
-                watch::print(out, &event, WIDTH)?;
+            let mut changes = changes?;
+            while let Some(change) = changes.pop_back()?.filter(|_| left > 0) {
+                self.print(out, &change)?;
                 left -= 1;
             }
             out.flush()?;
-            (last, length) = (first - 1, length.saturating_mul(4));
+            last = first - 1;
+            length = length.saturating_mul(4);
         }
-        if oldest > FIRST_WRITE && left > 0 {
+        if oldest > wanted && left > 0 {
             note(&format!("the history up to revision {} has been compacted", oldest - 1));
         }
         Ok(())
+    }
+
+    /// Returns the revision before which no change can be selected. Fails if changes are to be
+    /// selected by stamps, and the server has none.
+    async fn oldest_wanted(&self, client: &mut Client) -> Result<i64> {
+        let Some(since) = self.since.or(self.by.as_ref().map(|_| Time::At(0))) else {
+            return Ok(FIRST_WRITE);
+        };
+        let before = client.find_time(since.just_before(), false).await?;
+        if before.revision == 0 {
+            note(&match before.earliest_ms {
+                0 => "no revision in the history has a time or a user yet".to_owned(),
+                earliest => format!("times and users are known from {} on", local(earliest)),
+            });
+        }
+        Ok(FIRST_WRITE.max(before.revision.cast_signed() + 1))
+    }
+
+    fn selects(&self, span: &Span, LoggedChange { event, stamp }: &LoggedChange) -> bool {
+        let user = stamp.as_ref().and_then(Stamp::user);
+        event.kv.as_ref().is_some_and(|kv| span.contains(&kv.key))
+            && (self.since.is_none() || stamp.is_some())
+            && self.by.as_deref().is_none_or(|by| user == Some(by))
+    }
+
+    fn print(&self, out: &mut Output, LoggedChange { event, stamp }: &LoggedChange) -> Result<()> {
+        if out.is_json {
+            return out.json(&event_json(event, stamp.as_ref()));
+        }
+        let [time, author] = times::columns(stamp.as_ref());
+        out.line(&format!("{} {time} {author} {}", changed_at(event), event_text(event, WIDTH)))?;
+        if !self.patch {
+            return Ok(());
+        }
+        let before = event.prev_kv.as_ref();
+        let after = event.kv.as_ref().filter(|_| event.r#type() == EventType::Put);
+        if before.is_none() && after.is_none_or(|kv| kv.version > 1) {
+            return out.line("the previous value has been compacted");
+        }
+        diff::print_values(out, before, after)
     }
 }
 
@@ -92,20 +165,20 @@ fn has_ordered_progress(version: &str) -> bool {
     matches!((major, minor, patch), (3, 4, 31..) | (3, 5, 13..) | (3, 6.., _) | (4.., _, _))
 }
 
-/// Collects the events of a span up to a revision.
+/// Collects the selected changes up to a revision.
 async fn window(
     client: &mut Client,
     watcher: &mut Watcher,
-    span: &Span,
     last: i64,
-) -> Result<Spool<Event>> {
+    selects: impl Fn(&LoggedChange) -> bool,
+) -> Result<Spool<LoggedChange>> {
     let mut spool = Spool::new();
     while watcher.next <= last {
         let events = timeout(client.timeout, watcher.events(client)).await;
         for event in events.map_err(|_| client.late())?? {
-            let is_meant = event.kv.as_ref().is_some_and(|kv| span.contains(&kv.key));
-            if is_meant && changed_at(&event) <= last {
-                spool.push(&event)?;
+            let change = LoggedChange { stamp: watcher.stamp(&event).cloned(), event };
+            if changed_at(&change.event) <= last && selects(&change) {
+                spool.push(&change)?;
             }
         }
     }
@@ -117,9 +190,10 @@ pub struct Revert {
     /// Key or folder. app/x selects that key and the folder app/x/, but not app/xyz.
     #[arg(value_name = "KEY", required_unless_present = "all")]
     name: Option<Raw>,
-    /// Revision whose state comes back. To undo a change, name the revision before it.
-    #[arg(long, value_name = "REVISION", value_parser = args::revision)]
-    to: i64,
+    /// Revision or time whose state comes back, like 41, 10min or "2026-01-31 14:05". To undo a
+    /// change, name the revision before it.
+    #[arg(long, value_name = "WHEN", value_parser = Moment::parse)]
+    to: Moment,
     /// Revert only KEY itself.
     #[arg(long, conflicts_with_all = ["all", "prefix"])]
     exact: bool,
@@ -146,31 +220,18 @@ impl Revert {
     pub(crate) async fn run(self, client: &mut Client, out: &mut Output) -> Result<()> {
         let name = args::guarded_prefix(self.name, self.all)?;
         let span = if self.exact { Span::key(name.clone()) } else { Span::prefix(&name) };
-        // Each scan has its own connection, so that the one that waits cannot fill its window.
-        let (then_client, now_client) = (&mut client.fork(), &mut client.fork());
-        let mut then = scan_past(then_client, &span, self.to).await?;
-        let mut now = Scan::new(now_client, span, View::default()).await?;
-        let (mut old, mut new) = (then.next(then_client).await?, now.next(now_client).await?);
+        let revision = client.revision_of(self.to, &span).await?;
+        let then = scan_past(client, &span, revision).await?;
+        let now = Scan::new(client, span, View::default()).await?;
+        let mut versions = Versions::new(client, then, now).await?;
         let mut plan = Plan::new(self.consent);
         let mut guard = LeaseGuard::new(self.leased);
         let mut other_names = 0;
         let mut has_selected = false;
-        loop {
-            let (order, key) = match (&old, &new) {
-                (None, None) => break,
-                (Some(old), Some(new)) => (old.key.cmp(&new.key), (&old.key).min(&new.key)),
-                (Some(old), None) => (Ordering::Less, &old.key),
-                (None, Some(new)) => (Ordering::Greater, &new.key),
-            };
-            let is_selected = self.prefix || is_named(&name, key);
+        while let Some((wanted, current)) = versions.next().await? {
+            let is_named = wanted.iter().chain(&current).any(|kv| is_named(&name, &kv.key));
+            let is_selected = self.prefix || is_named;
             has_selected |= is_selected;
-            let (mut wanted, mut current) = (None, None);
-            if order.is_le() {
-                wanted = std::mem::replace(&mut old, then.next(then_client).await?);
-            }
-            if order.is_ge() {
-                current = std::mem::replace(&mut new, now.next(now_client).await?);
-            }
             if wanted.as_ref().map(content) == current.as_ref().map(content) {
                 if is_selected {
                     plan.add(out, current, wanted)?;
@@ -206,12 +267,12 @@ fn content(kv: &KeyValue) -> (&[u8], i64) {
 }
 
 /// Starts a scan at a revision. If that is compacted, the error names the oldest one that is left.
-async fn scan_past(client: &mut Client, span: &Span, revision: i64) -> Result<Scan> {
+pub async fn scan_past(client: &mut Client, span: &Span, revision: i64) -> Result<Scan> {
     match Scan::new(client, span.clone(), View { rev: Some(revision), stale: false }).await {
         Err(error) if error.says("compacted") => {
             // Only a watch is told the revision of the compaction.
             let mut watcher = Watcher::new(span.clone(), revision);
-            let told: Option<Error> = window(client, &mut watcher, span, revision).await.err();
+            let told: Option<Error> = window(client, &mut watcher, revision, |_| false).await.err();
             Err(told.filter(|_| watcher.compacted.is_some()).unwrap_or(error))
         }
         outcome => outcome,

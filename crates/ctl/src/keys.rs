@@ -16,7 +16,7 @@ use metastore_proto::etcdserverpb::{
 use serde_json::json;
 
 use crate::{
-    args::{self, Raw, View},
+    args::{self, Raw, View, ViewOptions},
     client::{Client, Mode},
     error::{Error, Exit, Result, local},
     json, lease,
@@ -37,16 +37,17 @@ pub struct Get {
     #[arg(long)]
     prefix: bool,
     #[command(flatten)]
-    view: View,
+    view: ViewOptions,
 }
 
 impl Get {
     pub(crate) async fn run(self, client: &mut Client, out: &mut Output) -> Result<()> {
+        let view = self.view.resolve(client).await?;
         if self.prefix {
-            return self.print_all(client, out).await;
+            return self.print_all(client, view, out).await;
         }
         let key = self.name.key()?;
-        let kv = client.get(&key, self.view).await?.ok_or_else(|| missing_key(&key))?;
+        let kv = client.get(&key, view).await?.ok_or_else(|| missing_key(&key))?;
         if out.is_json {
             return out.json(&json::pair(&kv));
         }
@@ -57,8 +58,8 @@ impl Get {
         Ok(())
     }
 
-    async fn print_all(self, client: &mut Client, out: &mut Output) -> Result<()> {
-        let mut scan = Scan::new(client, Span::prefix(&self.name.0), self.view).await?;
+    async fn print_all(self, client: &mut Client, view: View, out: &mut Output) -> Result<()> {
+        let mut scan = Scan::new(client, Span::prefix(&self.name.0), view).await?;
         while let Some(kv) = scan.next(client).await? {
             if out.is_json {
                 out.json(&json::pair(&kv))?;

@@ -7,6 +7,7 @@
 
 mod args;
 mod client;
+mod diff;
 mod edit;
 mod help;
 mod history;
@@ -26,6 +27,7 @@ mod scan;
 mod spool;
 mod standby;
 mod status;
+mod times;
 mod txn;
 mod users;
 mod watch;
@@ -33,9 +35,10 @@ mod watch;
 pub use metastore_client::quantity;
 use metastore_client::{Access, error};
 
-pub use args::{ClusterOption, DEFAULT_ENDPOINT, FormatOption, Options, takes_raw_operands};
+pub use args::{ClusterOption, DEFAULT_ENDPOINT, FormatOption, Options, Raw, takes_raw_operands};
 pub use error::{Error, Exit};
 pub use help::with_help;
+pub use listing::export_line;
 
 use client::Client;
 use error::{Result, local};
@@ -59,9 +62,11 @@ pub enum Command {
     Edit(edit::Edit),
     /// Run a transaction that is written in JSON.
     Txn(txn::Txn),
-    /// Print past changes, newest first.
+    /// Print past changes with their time and user, newest first.
     Log(history::Log),
-    /// Put keys back as they were at a revision.
+    /// Show the values that differ between two revisions or times.
+    Diff(diff::Diff),
+    /// Put keys back as they were at a revision or a time.
     Revert(history::Revert),
     /// Count keys and bytes by folder.
     Du(listing::Du),
@@ -147,6 +152,7 @@ impl Command {
             Self::Edit(command) => command.run(client, out).await,
             Self::Txn(command) => command.run(client, out).await,
             Self::Log(command) => command.run(client, out).await,
+            Self::Diff(command) => command.run(client, out).await,
             Self::Revert(command) => command.run(client, out).await,
             Self::Du(command) => command.run(client, out).await,
             Self::Export(command) => command.run(client, out).await,

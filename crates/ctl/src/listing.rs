@@ -2,24 +2,25 @@
 
 use bytes::{Bytes, BytesMut};
 use http_body_util::BodyExt as _;
-use metastore_proto::mvccpb::KeyValue;
+use metastore_proto::{Stamp, mvccpb::KeyValue};
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use serde_json::{Value, json};
 
 use crate::{
-    args::{Raw, View},
+    args::{Raw, ViewOptions},
     client::Client,
     error::Result,
     json,
-    output::{Output, shown},
+    output::{Output, json_line, shown},
     scan::{Scan, Span, successor},
+    times,
 };
 
 /// Line of a listing.
 enum Entry {
     Folder(Bytes),
-    /// Key, and the size of its value.
-    Key(KeyValue, u64),
+    /// Key, the size of its value, and the stamp of its last change.
+    Key(KeyValue, u64, Option<Stamp>),
 }
 
 impl Entry {
@@ -37,14 +38,14 @@ impl Entry {
             lease: line["lease"].as_i64()?,
             value: Bytes::new(),
         };
-        Some(Self::Key(kv, line["size"].as_u64()?))
+        Some(Self::Key(kv, line["size"].as_u64()?, times::parse_stamp(&line)))
     }
 
     /// Returns the first key behind this entry.
     fn end(&self) -> Bytes {
         match self {
             Self::Folder(prefix) => Span::prefix(prefix).end,
-            Self::Key(kv, _) => successor(&kv.key),
+            Self::Key(kv, ..) => successor(&kv.key),
         }
     }
 }
@@ -86,7 +87,7 @@ async fn list(
     while let Some(kv) = scan.next(client).await? {
         let folder = folders(&kv.key, prefix.len()).next().filter(|_| has_folders);
         let size = kv.value.len() as u64;
-        let entry = folder.map_or(Entry::Key(kv, size), Entry::Folder);
+        let entry = folder.map_or(Entry::Key(kv, size, None), Entry::Folder);
         scan.seek(entry.end());
         visit(entry)?;
     }
@@ -102,41 +103,43 @@ fn folders(key: &Bytes, prefix: usize) -> impl Iterator<Item = Bytes> {
 pub struct Ls {
     /// Beginning of the keys, such as app/ [default: all keys].
     prefix: Option<Raw>,
-    /// Show revision, size and lease before each key.
+    /// Show revision, size, lease, time and user before each key.
     #[arg(short, long)]
     long: bool,
     /// List the keys of all levels instead of folders.
     #[arg(short, long)]
     recursive: bool,
     #[command(flatten)]
-    view: View,
+    view: ViewOptions,
 }
 
 impl Ls {
     pub(crate) async fn run(self, client: &mut Client, out: &mut Output) -> Result<()> {
         let Raw(prefix) = self.prefix.unwrap_or_default();
-        let mut scan = Scan::new(client, Span::prefix(&prefix), self.view).await?;
+        let view = self.view.resolve(client).await?;
+        let mut scan = Scan::new(client, Span::prefix(&prefix), view).await?;
         // Newer versions of etcd leave the lease out along with the value.
         scan.keys_only = !self.long && !out.is_json;
         let mut print = |entry| match entry {
             Entry::Folder(name) if out.is_json => out.json(&json::with(json!({}), "prefix", &name)),
-            Entry::Key(kv, size) if out.is_json => {
-                let mut object = json::metadata(&kv);
+            Entry::Key(kv, size, stamp) if out.is_json => {
+                let mut object = times::with_stamp(json::metadata(&kv), stamp.as_ref());
                 object["size"] = size.into();
                 out.json(&object)
             }
             Entry::Folder(name) if self.long => {
-                out.line(&format!("{0:>9} {0:>8} {0:>19} {1}", "-", shown(&name)))
+                out.line(&format!("{0:>9} {0:>8} {0:>19} {0:24} {0:8} {1}", "-", shown(&name)))
             }
-            Entry::Key(kv, size) if self.long => {
+            Entry::Key(kv, size, stamp) if self.long => {
+                let [time, author] = times::columns(stamp.as_ref());
                 let lease = if kv.lease == 0 { "-".into() } else { kv.lease.to_string() };
                 out.line(&format!(
-                    "{:>9} {size:>8} {lease:>19} {}",
+                    "{:>9} {size:>8} {lease:>19} {time:24} {author:8} {}",
                     kv.mod_revision,
                     shown(&kv.key)
                 ))
             }
-            Entry::Folder(key) | Entry::Key(KeyValue { key, .. }, _) => out.line(&shown(&key)),
+            Entry::Folder(key) | Entry::Key(KeyValue { key, .. }, ..) => out.line(&shown(&key)),
         };
         list(client, scan, &prefix, !self.recursive, &mut print).await
     }
@@ -150,7 +153,7 @@ pub struct Du {
     #[arg(short, long, value_name = "N", default_value = "1")]
     depth: usize,
     #[command(flatten)]
-    view: View,
+    view: ViewOptions,
 }
 
 /// Number and size of the keys in a folder.
@@ -173,12 +176,13 @@ impl Usage {
 impl Du {
     pub(crate) async fn run(self, client: &mut Client, out: &mut Output) -> Result<()> {
         let Raw(prefix) = self.prefix.unwrap_or_default();
-        let scan = Scan::new(client, Span::prefix(&prefix), self.view).await?;
+        let view = self.view.resolve(client).await?;
+        let scan = Scan::new(client, Span::prefix(&prefix), view).await?;
         let mut total = Usage { prefix: prefix.clone(), ..Usage::default() };
         // Keys come in order, so only the folders of the last key are still being counted.
         let mut open: Vec<Usage> = Vec::new();
         let mut count = |entry| {
-            let Entry::Key(KeyValue { key, .. }, size) = entry else { return Ok(()) };
+            let Entry::Key(KeyValue { key, .. }, size, _) = entry else { return Ok(()) };
             while let Some(done) = open.pop_if(|folder| !key.starts_with(&folder.prefix)) {
                 done.print(out)?;
             }
@@ -200,16 +204,22 @@ pub struct Export {
     /// Beginning of the keys, such as app/ [default: all keys].
     prefix: Option<Raw>,
     #[command(flatten)]
-    view: View,
+    view: ViewOptions,
 }
 
 impl Export {
     pub(crate) async fn run(self, client: &mut Client, out: &mut Output) -> Result<()> {
         let span = Span::prefix(&self.prefix.unwrap_or_default().0);
-        let mut scan = Scan::new(client, span, self.view).await?;
+        let view = self.view.resolve(client).await?;
+        let mut scan = Scan::new(client, span, view).await?;
         while let Some(kv) = scan.next(client).await? {
             out.json(&json::pair(&kv))?;
         }
         Ok(())
     }
+}
+
+/// Returns a key as a line of an export, without the line end.
+pub fn export_line(kv: &KeyValue) -> String {
+    json_line(&json::pair(kv))
 }

@@ -1,12 +1,13 @@
 //! `compact` and `alarm`.
 
+use metastore_client::time::Moment;
 use metastore_proto::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmResponse, CompactionRequest, alarm_request::AlarmAction,
 };
 use serde_json::json;
 
 use crate::{
-    args::{self, View},
+    args::View,
     client::{Client, Mode},
     error::Result,
     members::id_text,
@@ -17,9 +18,9 @@ use crate::{
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct Compact {
-    /// Oldest revision that stays readable.
-    #[arg(value_parser = args::revision, required_unless_present = "keep")]
-    revision: Option<i64>,
+    /// Oldest revision that stays readable, or a time like 1h (ago).
+    #[arg(value_parser = Moment::parse, required_unless_present = "keep")]
+    revision: Option<Moment>,
     /// Keep this many revisions before the newest.
     #[arg(long, value_name = "N", value_parser = parse_count::<i64>, conflicts_with = "revision")]
     keep: Option<i64>,
@@ -30,8 +31,12 @@ pub struct Compact {
 
 impl Compact {
     pub(crate) async fn run(self, client: &mut Client, out: &mut Output) -> Result<()> {
-        let newest = client.revision(&Span::prefix(b""), View::default()).await?;
-        let revision = self.revision.unwrap_or((newest - self.keep.unwrap_or(0)).max(1));
+        let all = Span::prefix(b"");
+        let newest = client.revision(&all, View::default()).await?;
+        let revision = match self.revision {
+            Some(moment) => client.revision_of(moment, &all).await?,
+            None => (newest - self.keep.unwrap_or(0)).max(1),
+        };
         if !self.yes && is_interactive() {
             let cluster = client.endpoint();
             confirm(&format!(

@@ -41,12 +41,7 @@ impl Output {
 
     /// Writes an object as one line.
     pub fn json(&mut self, object: &Value) -> Result<()> {
-        let mut object = object.clone();
-        json::add_text_of_large_numbers(&mut object);
-        let mut fields: Vec<_> = object.as_object().into_iter().flatten().collect();
-        fields.sort_by_key(|(name, _)| LEADING.iter().take_while(|first| *first != name).count());
-        let fields = fields.iter().map(|(name, value)| format!("\"{name}\":{value}"));
-        self.line(&format!("{{{}}}", fields.collect::<Vec<_>>().join(",")))
+        writeln!(self.writer, "{}", json_line(object)).map_err(unwritten)
     }
 
     /// Writes the text or the object, as the format says.
@@ -73,6 +68,16 @@ impl Output {
     pub fn flush(&mut self) -> Result<()> {
         self.writer.flush().map_err(unwritten)
     }
+}
+
+/// Returns an object as one line, which commands no terminal.
+pub fn json_line(object: &Value) -> String {
+    let mut object = object.clone();
+    json::add_text_of_large_numbers(&mut object);
+    let mut fields: Vec<_> = object.as_object().into_iter().flatten().collect();
+    fields.sort_by_key(|(name, _)| LEADING.iter().take_while(|first| *first != name).count());
+    let fields = fields.iter().map(|(name, value)| format!("\"{name}\":{value}"));
+    harmless(&format!("{{{}}}", fields.collect::<Vec<_>>().join(",")))
 }
 
 fn unwritten(cause: io::Error) -> Error {

@@ -1,6 +1,6 @@
 //! Reads any number of keys at one revision, a chunk at a time.
 
-use std::collections::VecDeque;
+use std::{cmp::Ordering, collections::VecDeque, mem};
 
 use bytes::Bytes;
 use metastore_proto::{
@@ -183,6 +183,54 @@ impl Scan {
             }
         }
         Ok(RangeResponse::default())
+    }
+}
+
+/// One key in two states of the store, of which at least one has it.
+pub type VersionPair = (Option<KeyValue>, Option<KeyValue>);
+
+/// Cursor over the keys of two scans together.
+pub struct Versions {
+    old: Side,
+    new: Side,
+}
+
+struct Side {
+    /// Each scan has its own connection, so that the one that waits cannot fill its window.
+    client: Client,
+    scan: Scan,
+    next: Option<KeyValue>,
+}
+
+impl Side {
+    async fn new(mut client: Client, mut scan: Scan) -> Result<Self> {
+        let next = scan.next(&mut client).await?;
+        Ok(Self { client, scan, next })
+    }
+
+    async fn take(&mut self) -> Result<Option<KeyValue>> {
+        Ok(mem::replace(&mut self.next, self.scan.next(&mut self.client).await?))
+    }
+}
+
+impl Versions {
+    /// Takes two scans that have not begun.
+    pub async fn new(client: &Client, old: Scan, new: Scan) -> Result<Self> {
+        let old = Side::new(client.fork(), old).await?;
+        Ok(Self { old, new: Side::new(client.fork(), new).await? })
+    }
+
+    /// Returns the next key in its old and its new state.
+    pub async fn next(&mut self) -> Result<Option<VersionPair>> {
+        let order = match (&self.old.next, &self.new.next) {
+            (None, None) => return Ok(None),
+            (Some(old), Some(new)) => old.key.cmp(&new.key),
+            (Some(_), None) => Ordering::Less,
+            (None, Some(_)) => Ordering::Greater,
+        };
+        let old = if order.is_le() { self.old.take().await? } else { None };
+        let new = if order.is_ge() { self.new.take().await? } else { None };
+        Ok(Some((old, new)))
     }
 }
 

@@ -3,6 +3,7 @@
 use std::{io::Read as _, path::PathBuf};
 
 use bytes::Bytes;
+use metastore_client::time::Time;
 use metastore_proto::{
     etcdserverpb::{
         Compare, RequestOp, TxnRequest, TxnResponse,
@@ -10,7 +11,7 @@ use metastore_proto::{
         request_op::Request,
         response_op::Response,
     },
-    txn_json::{EXAMPLE, Flaw, Form, Spelling},
+    txn_json::{EXAMPLE, Flaw, Form, Spelling, TimedRead},
 };
 use serde_json::json;
 
@@ -59,10 +60,16 @@ impl Txn {
         if self.file.is_none() && is_interactive() {
             return Err(Error::usage("the transaction is missing", "name a file, or pipe it in"));
         }
-        let request = parse(&read_file(&self.file.unwrap_or("-".into()))?).map_err(|cause| {
+        let unreadable = |cause| {
             let remedy = format!("write it like {EXAMPLE}");
             Error::usage(format!("the transaction cannot be read: {cause}"), remedy)
-        })?;
+        };
+        let file = read_file(&self.file.unwrap_or("-".into()))?;
+        let (mut request, timed_reads) = parse(&file).map_err(unreadable)?;
+        for read in timed_reads {
+            let time = Time::parse(&read.at).map_err(unreadable)?;
+            read.resolve(&mut request, client.revision_at(time, false).await?);
+        }
         let answer = client.txn(request).await?;
         let printed = print(&answer, out);
         if answer.succeeded {
@@ -106,7 +113,8 @@ fn print(answer: &TxnResponse, out: &mut Output) -> Result<()> {
     out.report(&format!("ran \"{branch}\" at revision {revision}"), &object)
 }
 
-fn parse(file: &[u8]) -> Result<TxnRequest, String> {
+/// Returns the transaction in a file, and its reads that name a time.
+fn parse(file: &[u8]) -> Result<(TxnRequest, Vec<TimedRead>), String> {
     let mut text = Vec::new();
     let decoded = to_utf8(file).and_then(|mut file| file.read_to_end(&mut text));
     decoded.map_err(|cause| cause.to_string())?;
@@ -115,7 +123,8 @@ fn parse(file: &[u8]) -> Result<TxnRequest, String> {
         return Err("it is not an object of JSON".into());
     }
     let form: Form = serde_json::from_slice(&text).map_err(|cause| cause.to_string())?;
-    form.into_request(Spelling::Lenient).map_err(
+    let timed_reads = form.timed_reads();
+    form.into_request(Spelling::Lenient).map(|request| (request, timed_reads)).map_err(
         |Flaw { message, place: (list, number), .. }| {
             format!("item {number} of \"{list}\": {message}")
         },

@@ -1,14 +1,17 @@
 //! `watch`, and the stream of changes behind `log` and `lock`.
 
+use std::collections::VecDeque;
+
 use futures_util::{StreamExt as _, stream};
+use metastore_client::time::Time;
 use metastore_proto::{
+    Stamp, StampedWatchResponse as WatchResponse,
     etcdserverpb::{
-        WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
-        watch_request::RequestUnion,
+        WatchCreateRequest, WatchProgressRequest, WatchRequest, watch_request::RequestUnion,
     },
     mvccpb::{Event, event::EventType},
 };
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 use tonic::Streaming;
 
@@ -20,6 +23,7 @@ use crate::{
     output::{Output, note, shown, word},
     quantity::parse_count,
     scan::{Span, revision_of},
+    times::with_stamp,
 };
 
 /// Stream of changes that resumes at any member, without a gap or a repetition.
@@ -33,6 +37,10 @@ pub struct Watcher {
     received: usize,
     /// Whether to ask for progress, so that `next` advances without events.
     pub polls: bool,
+    /// Whether the events have the previous states of their keys.
+    pub wants_previous: bool,
+    /// Stamps from those of the last events on, ascending.
+    stamps: VecDeque<Stamp>,
     /// Revision of the compaction that has ended the watch.
     pub compacted: Option<i64>,
     stream: Option<Streaming<WatchResponse>>,
@@ -40,7 +48,24 @@ pub struct Watcher {
 
 impl Watcher {
     pub fn new(span: Span, next: i64) -> Self {
-        Self { span, next, delivered: 0, received: 0, polls: false, compacted: None, stream: None }
+        Self {
+            span,
+            next,
+            delivered: 0,
+            received: 0,
+            polls: false,
+            wants_previous: false,
+            stamps: VecDeque::new(),
+            compacted: None,
+            stream: None,
+        }
+    }
+
+    /// Returns the stamp of one of the last events.
+    pub fn stamp(&self, event: &Event) -> Option<&Stamp> {
+        let revision = changed_at(event).unsigned_abs();
+        let at = self.stamps.partition_point(|stamp| stamp.last_revision < revision);
+        self.stamps.get(at).filter(|stamp| stamp.covers(revision))
     }
 
     /// Waits for the next answer. Returns its events, which may be none.
@@ -81,6 +106,9 @@ impl Watcher {
 
     /// Advances the position. Returns the events that have not been delivered before.
     fn accept(&mut self, mut answer: WatchResponse) -> Vec<Event> {
+        let passed = self.stamps.partition_point(|it| it.last_revision < self.next.unsigned_abs());
+        self.stamps.drain(..passed);
+        self.stamps.extend(answer.stamps);
         let complete = answer.events.last().map_or(revision_of(answer.header), changed_at);
         answer.events.retain(|event| {
             self.advance(changed_at(event));
@@ -108,6 +136,7 @@ impl Watcher {
             start_revision: self.next,
             progress_notify: true,
             fragment: true,
+            prev_kv: self.wants_previous,
             ..WatchCreateRequest::default()
         });
         let polls = if self.polls { usize::MAX } else { 0 };
@@ -121,6 +150,9 @@ impl Watcher {
             all.map(|request| WatchRequest { request_union: Some(request) })
         };
         let deadline = Instant::now() + client.timeout;
+        client.wants_stamps = true;
+        // The new stream sends them again.
+        self.stamps.clear();
         loop {
             match client.stream(Mode::Read, "Watch/Watch", &requests).await {
                 Ok((first, stream)) => {
@@ -142,20 +174,31 @@ pub fn changed_at(event: &Event) -> i64 {
     event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
 }
 
-/// Prints an event. Text shows at most `width` bytes of the value.
-pub fn print(out: &mut Output, event: &Event, width: usize) -> Result<()> {
-    let Some(kv) = &event.kv else { return Ok(()) };
-    let (revision, key, size) = (kv.mod_revision, word(&kv.key), kv.value.len());
-    if event.r#type() == EventType::Delete {
-        let object =
-            json::with(json!({"type": "delete", "mod_revision": revision}), "key", &kv.key);
-        out.report(&format!("{revision} delete {key}"), &object)
-    } else if out.is_json {
-        out.json(&json::with(json::pair(kv), "type", b"put"))
-    } else if size > width {
-        out.line(&format!("{revision} put {key} {}… ({size} bytes)", shown(&kv.value[..width])))
+/// Returns an event as an object of JSON.
+pub fn event_json(event: &Event, stamp: Option<&Stamp>) -> Value {
+    let kv = event.kv.clone().unwrap_or_default();
+    let mut object = if event.r#type() == EventType::Delete {
+        json::with(json!({"type": "delete", "mod_revision": kv.mod_revision}), "key", &kv.key)
     } else {
-        out.line(&format!("{revision} put {key} {}", shown(&kv.value)))
+        json::with(json::pair(&kv), "type", b"put")
+    };
+    if let Some(previous) = &event.prev_kv {
+        object["prev"] = json::pair(previous);
+    }
+    with_stamp(object, stamp)
+}
+
+/// Returns the kind of an event, its key, and at most `width` bytes of its value.
+pub fn event_text(event: &Event, width: usize) -> String {
+    let kv = event.kv.clone().unwrap_or_default();
+    let key = word(&kv.key);
+    let size = kv.value.len();
+    if event.r#type() == EventType::Delete {
+        format!("delete {key}")
+    } else if size > width {
+        format!("put {key} {}… ({size} bytes)", shown(&kv.value[..width]))
+    } else {
+        format!("put {key} {}", shown(&kv.value))
     }
 }
 
@@ -170,6 +213,9 @@ pub struct Watch {
     /// Begin with this revision [default: the next one].
     #[arg(long, value_name = "REVISION", value_parser = args::revision)]
     rev: Option<i64>,
+    /// Begin with the changes since this time, like 10m (ago) or "2026-01-31 14:05".
+    #[arg(long, value_name = "TIME", value_parser = Time::parse, conflicts_with = "rev")]
+    since: Option<Time>,
     /// End after this many changes.
     #[arg(short = 'n', long, value_name = "N", value_parser = parse_count::<usize>)]
     limit: Option<usize>,
@@ -186,7 +232,11 @@ impl Watch {
                 "watching only the key `{key}`; add --prefix for the keys in this folder"
             ));
         }
-        let mut watcher = Watcher::new(span, self.rev.unwrap_or(now + 1));
+        let before = match self.since {
+            Some(time) => client.revision_at(time.just_before(), false).await?,
+            None => now,
+        };
+        let mut watcher = Watcher::new(span, self.rev.unwrap_or(before + 1));
         let mut left = self.limit.unwrap_or(usize::MAX);
         while left > 0 {
             let events = watcher.events(client).await.map_err(|error| Error {
@@ -194,7 +244,11 @@ impl Watch {
                 ..error
             })?;
             for event in events.iter().take(left) {
-                print(out, event, usize::MAX)?;
+                if out.is_json {
+                    out.json(&event_json(event, watcher.stamp(event)))?;
+                } else {
+                    out.line(&format!("{} {}", changed_at(event), event_text(event, usize::MAX)))?;
+                }
                 left -= 1;
             }
             out.flush()?;

@@ -1,8 +1,10 @@
-//! Protobuf messages: the project's own, compiled from `metastore.proto` and `replication.proto`,
-//! and etcd's, compiled from `etcd/*.proto`. Each package has a module.
+//! Protobuf messages: the project's own, compiled from `*.proto`, and etcd's, compiled from
+//! `etcd/*.proto`. Each package has a module.
 
 #![allow(missing_docs, clippy::all, clippy::pedantic, clippy::unwrap_used)]
 
+#[warn(missing_docs, clippy::all)]
+mod archive;
 #[warn(missing_docs, clippy::all)]
 mod keys;
 #[warn(missing_docs, clippy::all)]
@@ -12,12 +14,15 @@ mod prefix;
 #[warn(missing_docs, clippy::all)]
 mod replication;
 #[warn(missing_docs, clippy::all)]
+mod stamps;
+#[warn(missing_docs, clippy::all)]
 pub mod txn_json;
 
 pub use keys::{End, KeyRange};
 pub use members::split_urls;
 pub use metastore::v1::*;
 pub use prefix::prefix_range;
+pub use stamps::STAMPS_METADATA;
 
 pub mod metastore {
     pub mod v1 {

@@ -119,6 +119,7 @@ struct GetForm {
     range_end_base64: Option<String>,
     limit: Option<Number>,
     revision: Option<Number>,
+    at: Option<String>,
     #[serde(default)]
     keys_only: bool,
     #[serde(default)]
@@ -252,6 +253,16 @@ impl Form {
         self.compare.len().max(self.then.len()).max(self.otherwise.len())
     }
 
+    /// Returns the reads that name a time. The request lacks their revisions until each is resolved.
+    pub fn timed_reads(&self) -> Vec<TimedRead> {
+        let operations = self.then.iter().chain(&self.otherwise).enumerate();
+        let timed = operations.filter_map(|(position, operation)| match operation {
+            OperationForm::Get(get) => Some(TimedRead { at: get.at.clone()?, position }),
+            OperationForm::Put(_) | OperationForm::Delete(_) => None,
+        });
+        timed.collect()
+    }
+
     /// Converts the form to etcd's request.
     ///
     /// # Errors
@@ -262,6 +273,25 @@ impl Form {
             success: convert("then", self.then, |form| form.into_request(spelling))?,
             failure: convert("else", self.otherwise, |form| form.into_request(spelling))?,
         })
+    }
+}
+
+/// Read of a transaction that names a time in place of a revision.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TimedRead {
+    /// The time as it is written.
+    pub at: String,
+    /// Position among the operations of both branches.
+    position: usize,
+}
+
+impl TimedRead {
+    /// Sets the revision of this read in the request of its form.
+    pub fn resolve(&self, request: &mut TxnRequest, revision: i64) {
+        let operation = request.success.iter_mut().chain(&mut request.failure).nth(self.position);
+        if let Some(RequestOp { request: Some(Request::RequestRange(range)) }) = operation {
+            range.revision = revision;
+        }
     }
 }
 
@@ -330,6 +360,9 @@ impl OperationForm {
                 prev_kv: put.prev,
                 ..PutRequest::default()
             }),
+            Self::Get(GetForm { at: Some(_), revision: Some(_), .. }) => {
+                return Err(malformed("both revision and at are given; give one"));
+            }
             Self::Get(get) => {
                 let key = spelling.key(get.key, get.key_base64)?;
                 Request::RequestRange(RangeRequest {

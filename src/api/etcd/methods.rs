@@ -139,6 +139,7 @@ pub(super) const METHODS: &[Method] = &[
     brief("/v3electionpb.Election/Leader"),
     stream("/v3electionpb.Election/Observe"),
     brief("/v3electionpb.Election/Resign"),
+    for_users(brief("/metastore.v1.History/RevisionAt")),
     for_users(for_learners(brief("/metastore.v1.Standby/Status"))),
     for_users(brief("/metastore.v1.Standby/Describe")),
     for_admins(brief("/metastore.v1.Standby/Change")),

@@ -11,6 +11,7 @@ mod cluster;
 mod election;
 mod hashes;
 mod health;
+mod history;
 mod kv;
 mod large_answer;
 mod leader;

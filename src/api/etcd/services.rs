@@ -10,6 +10,7 @@ use crate::proto::{
         maintenance_server::MaintenanceServer,
     },
     grpc::health::v1::health_server::HealthServer,
+    history_server::HistoryServer,
     standby_server::StandbyServer,
     v3electionpb::election_server::ElectionServer,
     v3lockpb::lock_server::LockServer,
@@ -51,6 +52,7 @@ pub(super) fn routes(etcd: &Etcd, most: usize) -> Routes {
         .add_service(bounded!(AuthServer, etcd, SMALL_REQUEST_BYTES))
         .add_service(bounded!(ClusterServer, etcd, SMALL_REQUEST_BYTES))
         .add_service(bounded!(MaintenanceServer, etcd, SMALL_REQUEST_BYTES))
+        .add_service(bounded!(HistoryServer, etcd, SMALL_REQUEST_BYTES))
         .add_service(bounded!(StandbyServer, etcd, SMALL_REQUEST_BYTES))
         .add_service(bounded!(HealthServer, etcd, SMALL_REQUEST_BYTES))
         .add_service(

@@ -8,6 +8,7 @@ use std::{
 
 use axum::http::header::CONTENT_TYPE;
 use futures_util::{StreamExt as _, future::BoxFuture, stream};
+use prost::Message as _;
 use tonic::{
     Code, Status, Streaming,
     body::Body,
@@ -26,11 +27,11 @@ use super::{
     watch_response::{EncodedWatchResponse, fragments},
 };
 use crate::{
-    api::{admission::Admission, auth::Recheck, budget::Reservation},
+    api::{admission::Admission, auth::Recheck, budget::Reservation, stamps},
     machine::Right,
     node::{Enforcement, WatchControl, WatchNotices},
     proto::{
-        KeyRange,
+        KeyRange, STAMPS_METADATA, Stamp, StampedWatchResponse,
         etcdserverpb::{
             WatchCancelRequest, WatchCreateRequest, WatchRequest, WatchResponse,
             watch_create_request::FilterType, watch_request::RequestUnion,
@@ -85,6 +86,7 @@ impl WatchServer {
             return Err(Status::unimplemented(""));
         }
         let encoding = encoding(request.headers())?;
+        let wants_stamps = request.headers().contains_key(STAMPS_METADATA);
         let decoder = ProstCodec::<WatchResponse, WatchRequest>::default().decoder();
         let most = Some(self.max_request_bytes);
         let admission = Admission::of(request.extensions()).clone();
@@ -98,6 +100,7 @@ impl WatchServer {
             notices,
             watches: Watches::default(),
             ready: VecDeque::new(),
+            wants_stamps,
             admission,
             recheck,
             _place,
@@ -128,6 +131,8 @@ struct WatchSession {
     watches: Watches,
     /// Responses that are sent before anything else.
     ready: VecDeque<EncodedWatchResponse>,
+    /// Whether the client reads the responses as [`StampedWatchResponse`]s.
+    wants_stamps: bool,
     /// Sender of the stream. Its credentials are checked for each new watch, as in etcd.
     admission: Admission,
     recheck: Recheck,
@@ -151,13 +156,25 @@ impl WatchSession {
                 }
                 notice = self.notices.next() => match notice {
                     Some(notice) => {
+                        let stamps = self.stamps_of(&notice).await?;
                         self.confirm_rights().await?;
-                        self.tell(notice);
+                        self.tell(notice, stamps);
                     }
                     None => return Err(self.ended()),
                 },
                 () = self.recheck.until_due() => self.confirm_rights().await?,
             }
+        }
+    }
+
+    /// Returns the stamps of the events in a notification, if the client wants them.
+    async fn stamps_of(&mut self, notice: &Notice) -> Result<Vec<Stamp>, Status> {
+        match notice {
+            Notice::Events { events, .. } if self.wants_stamps => {
+                // Boxed, so that it does not enlarge the future of every stream.
+                self.etcd.sound(Box::pin(stamps::of_events(&self.etcd.view()?, events)).await)
+            }
+            _ => Ok(Vec::new()),
         }
     }
 
@@ -258,7 +275,7 @@ impl WatchSession {
     }
 
     /// Converts a notification from the hub into responses.
-    fn tell(&mut self, notice: Notice) {
+    fn tell(&mut self, notice: Notice, stamps: Vec<Stamp>) {
         let response = match notice {
             Notice::Created { watch, revision } => {
                 self.watches.get(watch).map(|Watch { id, .. }| WatchResponse {
@@ -276,7 +293,7 @@ impl WatchSession {
                 })
             }
             Notice::Events { watch, revision, compacted, events } => {
-                return self.tell_events(watch, revision, compacted, &events);
+                return self.tell_events(watch, revision, compacted, &events, stamps);
             }
             Notice::Compacted { watch, revision, compacted } => {
                 self.watches.remove(watch).map(|Watch { id, .. }| WatchResponse {
@@ -307,15 +324,27 @@ impl WatchSession {
         self.ready.extend(response.map(EncodedWatchResponse::from));
     }
 
-    fn tell_events(&mut self, watch: i64, revision: u64, compacted: u64, events: &Events) {
+    fn tell_events(
+        &mut self,
+        watch: i64,
+        revision: u64,
+        compacted: u64,
+        events: &Events,
+        stamps: Vec<Stamp>,
+    ) {
         let Some(Watch { id, fragment, prev_kv, state: State::Open }) = self.watches.get(watch)
         else {
             return;
         };
         let head = self.response(id, revision);
-        if fragment {
-            let most = self.etcd.shared.limits.max_request_bytes;
-            self.ready.extend(fragments(head, events.encoded_each(prev_kv, compacted), most));
+        if fragment || !stamps.is_empty() {
+            let most = if fragment { self.etcd.shared.limits.max_request_bytes } else { u64::MAX };
+            let stamps = stamps.into_iter().map(|stamp| {
+                let alone = StampedWatchResponse { stamps: vec![stamp], ..Default::default() };
+                alone.encode_to_vec().into()
+            });
+            let parts = stamps.chain(events.encoded_each(prev_kv, compacted));
+            self.ready.extend(fragments(head, parts, most));
         } else {
             let events = events.encoded(prev_kv, compacted);
             self.ready.push_back(EncodedWatchResponse { head, events });

@@ -19,10 +19,13 @@ use super::{
     options::{Consistency, Options},
     refusal::{Refusal, etag, json},
     response::{REVISION, bodiless},
-    watching,
+    times, watching,
 };
 use crate::{
-    api::reads::{AnswerMemory, NoRoom, ReadThread},
+    api::{
+        reads::{AnswerMemory, NoRoom, ReadThread},
+        stamps,
+    },
     machine::View,
     proto::{
         Delete, KeyRecord, Outcome, Put, Refused,
@@ -63,10 +66,10 @@ pub(super) async fn get(api: &Api, key: Bytes, head: &Parts) -> Result<Response,
         return Err(Refusal::empty_key());
     }
     let consistency = options.consistency()?;
-    let revision = options.revision()?;
+    let past = options.past("at")?;
     options.finish(
-        "GET accepts consistency=stale, consistency=linearizable and revision; list and watch \
-         accept more",
+        "GET accepts consistency=stale, consistency=linearizable, revision and at; list and \
+         watch accept more",
     )?;
     let conditions = Conditions::parse(&head.headers)?;
     let view = match consistency {
@@ -74,6 +77,7 @@ pub(super) async fn get(api: &Api, key: Bytes, head: &Parts) -> Result<Response,
         Consistency::Stale => api.handle.read_stale().await?,
     };
     let reading = api.may_read(&view, &key, b"")?;
+    let revision = times::resolve(api, &view, past).await?;
     let (record, memory) = read(api, &view, &key, revision).await?;
     reading.confirm(view.auth())?;
     // A response that is a 404 without conditions is a 404 with them.
@@ -84,12 +88,18 @@ pub(super) async fn get(api: &Api, key: Bytes, head: &Parts) -> Result<Response,
             format!("there was no such key at revision {revision}"),
         ),
     })?;
-    match conditions.for_read(record.mod_revision) {
+    let changed = record.mod_revision;
+    let mut response = match conditions.for_read(changed) {
         // A large value occupies memory until its client has received it.
-        Verdict::Proceed => Ok(keeping(value(record), memory)),
-        Verdict::NotModified => Ok(not_modified(&record)),
-        Verdict::Failed => Err(Refusal::precondition_failed(record.mod_revision)),
+        Verdict::Proceed => keeping(value(record), memory),
+        Verdict::NotModified => not_modified(&record),
+        Verdict::Failed => return Err(Refusal::precondition_failed(changed)),
+    };
+    let stamp = async { stamps::read(view.stamps()?, vec![changed]).await };
+    if let Some(stamp) = stamp.await.map_err(|fatal| api.fail(fatal))?.first() {
+        times::add_headers(response.headers_mut(), stamp);
     }
+    Ok(response)
 }
 
 /// Returns the value of a key, and the memory for it. If there is too little, waits for it and reads

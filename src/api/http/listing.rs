@@ -37,6 +37,7 @@ use super::{
     pair::{Folder, JsonPair, SizedPair},
     refusal::Refusal,
     response::{JSON_LINES, REVISION},
+    times::{self, Past, StampFields, Stamped},
 };
 use crate::api::auth::Recheck;
 use crate::{
@@ -67,7 +68,7 @@ const LITERAL: &AsciiSet =
     &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~').remove(b'/');
 
 const KNOWN: &str =
-    "list accepts limit, from, delimiter, keys_only, sizes, revision and consistency";
+    "list accepts limit, from, delimiter, keys_only, sizes, revision, at and consistency";
 
 /// Parsed request for a list.
 #[derive(Debug, PartialEq, Eq)]
@@ -79,7 +80,7 @@ struct Listing {
     delimiter: Option<Vec<u8>>,
     keys_only: bool,
     sizes: bool,
-    revision: Option<i64>,
+    past: Option<Past>,
     consistency: Consistency,
 }
 
@@ -93,7 +94,7 @@ impl Listing {
             delimiter: options.bytes("delimiter")?,
             keys_only: options.flag("keys_only")?,
             sizes: options.flag("sizes")?,
-            revision: options.revision()?,
+            past: options.past("at")?,
             consistency: options.consistency()?,
         };
         options.finish(KNOWN)?;
@@ -170,9 +171,11 @@ pub(super) async fn answer(
     };
     let (first, range_end) = prefix_range(&listing.prefix);
     let reading = api.may_read(&view, &first, &range_end)?;
+    let revision = times::resolve(&api, &view, listing.past).await?;
     let (sender, mut pieces) = mpsc::channel(CHUNKS_QUEUED);
     let reader = Reader {
         listing,
+        revision,
         lines: Lines {
             sender,
             slot,
@@ -375,6 +378,8 @@ impl Write for Lines {
 /// Work of the reading thread.
 struct Reader {
     listing: Listing,
+    /// Revision that the request names.
+    revision: Option<i64>,
     lines: Lines,
     api: Api,
 }
@@ -401,13 +406,13 @@ impl Reader {
     fn read(&mut self, view: &View<RocksEngine>) -> Result<Result<(), Refused>, Fatal> {
         let mut tries = TRIES;
         loop {
-            let revision = match self.listing.revision {
+            let revision = match self.revision {
                 Some(revision) => revision,
                 None => i64::try_from(view.revision()?).unwrap_or(i64::MAX),
             };
             match self.read_at(view, revision)? {
                 Err(Refused::Compacted)
-                    if self.listing.revision.is_none() && !self.lines.begun && tries > 1 =>
+                    if self.revision.is_none() && !self.lines.begun && tries > 1 =>
                 {
                     tries -= 1;
                 }
@@ -425,12 +430,21 @@ impl Reader {
         let mut left = listing.limit;
         let mut next = None;
         let mut outcome = Ok(());
+        let mut stamps = view.stamps()?;
+        let mut failure = None;
         let mut take = |pair: PairRef<'_>| {
             if left == Some(0) {
                 next = Some(listing.next(pair.key, revision));
                 return ControlFlow::Break(None);
             }
             let folder = listing.folder(pair.key);
+            let stamp = match folder.map_or_else(|| stamps.get(pair.mod_revision), |_| Ok(None)) {
+                Ok(stamp) => stamp.map(StampFields),
+                Err(fatal) => {
+                    failure = Some(fatal);
+                    return ControlFlow::Break(None);
+                }
+            };
             left = left.map(|left| left - 1);
             outcome = (|| {
                 // Checked between two lines, so that clients never get half a line.
@@ -440,8 +454,13 @@ impl Reader {
                 }
                 match folder {
                     Some(folder) => lines.line(&Folder(folder)),
-                    None if listing.sizes => lines.line(&SizedPair::from(pair)),
-                    None => lines.line(&JsonPair { pair, keys_only: listing.keys_only }),
+                    None if listing.sizes => {
+                        lines.line(&Stamped { object: SizedPair::from(pair), stamp })
+                    }
+                    None => lines.line(&Stamped {
+                        object: JsonPair { pair, keys_only: listing.keys_only },
+                        stamp,
+                    }),
                 }
             })();
             match folder {
@@ -453,6 +472,7 @@ impl Reader {
         if let Err(refused) = view.stream_seeking(&listing.request(revision), &mut take)? {
             return Ok(Err(refused));
         }
+        failure.map_or(Ok(()), Err)?;
         // A client that has disconnected does not get the end of the list either.
         let _gone = outcome.and_then(|()| {
             if !lines.begun {

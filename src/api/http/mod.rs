@@ -17,6 +17,7 @@ mod refusal;
 mod response;
 mod scrape;
 mod target;
+mod times;
 mod txn;
 mod ui;
 mod watching;

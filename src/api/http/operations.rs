@@ -15,7 +15,7 @@ use super::{
     response::{REVISION, bodiless},
     scrape::{self, Form},
     target::Operation,
-    ui,
+    times, ui,
 };
 use crate::{
     metrics::NodeStatus,
@@ -133,14 +133,26 @@ async fn hash(api: &Api) -> Result<Response, Refusal> {
 #[derive(Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Compaction {
-    revision: u64,
+    revision: Option<u64>,
+    at: Option<String>,
 }
 
 /// POST /-/compact: compacts the history before a revision.
 pub(super) async fn compact(api: &Api, head: &Parts, body: Body) -> Result<Response, Refusal> {
     options::none(head.uri.query())?;
     let body = api.bodies.read(head, body, MAX_COMPACT_BYTES).await?;
-    let Compaction { revision } = from_json(&body.bytes, "{\"revision\":1000}")?;
+    let revision = match from_json(&body.bytes, "{\"revision\":1000}")? {
+        Compaction { revision: Some(revision), at: None } => revision,
+        Compaction { revision: None, at: Some(text) } => {
+            let time = times::parse("at", &text)?;
+            api.confirm_admin().await?;
+            times::revision_at(api, &api.handle.read_keys().await?, time).await?.unsigned_abs()
+        }
+        _ => {
+            let message = r#"give revision or at, like {"revision":1000} or {"at":"1h"}"#;
+            return Err(Refusal::bad_request("invalid_json", message));
+        }
+    };
     if revision == 0 {
         return Err(Refusal::bad_request(
             "invalid_revision",

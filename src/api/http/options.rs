@@ -7,6 +7,7 @@ use axum::{extract::Request, http::Method};
 use super::{
     refusal::{Refusal, excerpt},
     target::{decode, is_decimal, is_reserved},
+    times::{self, Past},
 };
 
 /// Consistency of a read.
@@ -86,8 +87,20 @@ impl Options {
     }
 
     /// Takes the revision to read at.
-    pub(super) fn revision(&mut self) -> Result<Option<i64>, Refusal> {
+    fn revision(&mut self) -> Result<Option<i64>, Refusal> {
         self.number("revision", 1..=i64::MAX)
+    }
+
+    /// Takes the revision to read at, or the time in the option `time_name`.
+    pub(super) fn past(&mut self, time_name: &str) -> Result<Option<Past>, Refusal> {
+        match (self.revision()?, self.bytes(time_name)?) {
+            (revision, None) => Ok(revision.map(Past::Revision)),
+            (None, Some(text)) => {
+                let name = format!("the query option {time_name}");
+                Ok(Some(Past::Time(times::parse(&name, &String::from_utf8_lossy(&text))?)))
+            }
+            (Some(_), Some(_)) => Err(invalid(format!("give revision or {time_name}, not both"))),
+        }
     }
 
     /// Takes the consistency of a read.

@@ -15,6 +15,7 @@ use super::{
     pair::JsonPair,
     refusal::{Refusal, from_json, json},
     response::REVISION,
+    times,
 };
 use crate::{
     machine::txn::{DuplicateKey, check_duplicates, has_write},
@@ -25,13 +26,13 @@ use crate::{
             response_op::Response as Answer,
         },
         outcome::Result as Is,
-        txn_json::{EXAMPLE, Flaw, Form, MALFORMED, Spelling},
+        txn_json::{EXAMPLE, Flaw, Form, MALFORMED, Spelling, TimedRead},
     },
 };
 
-/// Parses and checks a transaction. `max_operations` limits the comparisons, and the operations in
-/// each branch.
-fn parse(body: &[u8], max_operations: usize) -> Result<TxnRequest, Refusal> {
+/// Parses and checks a transaction, and returns it with its reads that name a time. `max_operations`
+/// limits the comparisons, and the operations in each branch.
+fn parse(body: &[u8], max_operations: usize) -> Result<(TxnRequest, Vec<TimedRead>), Refusal> {
     let form: Form = from_json(body, EXAMPLE)?;
     let longest = form.longest_list();
     if longest > max_operations {
@@ -43,11 +44,12 @@ fn parse(body: &[u8], max_operations: usize) -> Result<TxnRequest, Refusal> {
             ),
         ));
     }
+    let timed_reads = form.timed_reads();
     let request = form.into_request(Spelling::Strict).map_err(flawed)?;
     for branch in [&request.success, &request.failure] {
         check_duplicates(branch).map_err(duplicate_key)?;
     }
-    Ok(request)
+    Ok((request, timed_reads))
 }
 
 fn flawed(Flaw { code, message, .. }: Flaw) -> Refusal {
@@ -71,7 +73,16 @@ fn duplicate_key(DuplicateKey(key): DuplicateKey) -> Refusal {
 pub(super) async fn answer(api: &Api, head: &Parts, body: Body) -> Result<Response, Refusal> {
     options::none(head.uri.query())?;
     let body = api.bodies.read(head, body, api.max_request_bytes).await?;
-    let request = parse(&body.bytes, api.max_txn_ops)?;
+    let (mut request, timed_reads) = parse(&body.bytes, api.max_txn_ops)?;
+    if !timed_reads.is_empty() {
+        let view = api.handle.read_keys().await?;
+        // The request itself is checked again when it runs.
+        let _permitted = api.requester.may_read_txn(view.auth(), &request)?;
+        for read in timed_reads {
+            let revision = times::revision_at(api, &view, times::parse("at", &read.at)?).await?;
+            read.resolve(&mut request, revision);
+        }
+    }
     let keys_only = [&request.success, &request.failure].map(|branch| keys_only(branch));
     if has_write(&request) {
         let done = match api.submit(Op::Txn(request)).await?.result {

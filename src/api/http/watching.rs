@@ -17,6 +17,7 @@ use axum::{
 };
 use bytes::Bytes;
 use futures_util::stream;
+use metastore_client::time::Time;
 use serde::{Serialize, Serializer, ser::SerializeMap};
 use tokio::time::timeout;
 
@@ -26,15 +27,17 @@ use super::{
     pair::{entry, record},
     refusal::Refusal,
     response::{JSON_LINES, REVISION},
+    times::{self, Past, StampFields, Stamped},
 };
 use crate::{
     api::{
         ACCEL_BUFFERING, UNBUFFERED,
         auth::Recheck,
         budget::{Exhausted, Reservation, Resource, WatchPlace},
+        stamps,
     },
-    node::{Handle, WatchControl, WatchNotices},
-    proto::{KeyRecord, Refused, prefix_range},
+    node::{WatchControl, WatchNotices},
+    proto::{KeyRecord, Refused, Stamp, prefix_range},
     watch::{Event, Events, Notice, Spec},
 };
 
@@ -51,7 +54,7 @@ const PIECE_BYTES: usize = 64 << 10;
 
 const EVENT_STREAM: &str = "text/event-stream";
 
-const KNOWN: &str = "watch accepts prefix, revision and prev";
+const KNOWN: &str = "watch accepts prefix, revision, since and prev";
 
 /// Id of the only watch of a stream.
 const WATCH: i64 = 0;
@@ -60,6 +63,8 @@ const WATCH: i64 = 0;
 #[derive(Debug, PartialEq, Eq)]
 struct Request {
     spec: Spec,
+    /// Time from which on changes are wanted, in place of the start revision.
+    since: Option<Time>,
     form: Form,
 }
 
@@ -76,11 +81,15 @@ impl Request {
             return Err(Refusal::empty_key());
         }
         let prev_kv = options.flag("prev")?;
-        let asked = options.revision()?;
+        let asked = options.past("since")?;
         options.finish(KNOWN)?;
         // A browser reconnects with its original URL, so the header takes precedence over the
         // query.
-        let start = last_event_id(headers)?.or(asked).unwrap_or_default();
+        let (start, since) = match last_event_id(headers)?.map(Past::Revision).or(asked) {
+            Some(Past::Revision(revision)) => (revision, None),
+            Some(Past::Time(time)) => (0, Some(time)),
+            None => (0, None),
+        };
         let (key, range_end) = if prefix { prefix_range(&key) } else { (key, Bytes::new()) };
         let spec = Spec {
             key,
@@ -91,7 +100,7 @@ impl Request {
             ..Spec::default()
         };
         let form = if wants_events(headers) { Form::ServerSentEvents } else { Form::JsonLines };
-        Ok(Self { spec, form })
+        Ok(Self { spec, since, form })
     }
 }
 
@@ -127,18 +136,10 @@ pub(super) async fn answer(
     options: Options,
     head: &Parts,
 ) -> Result<Response, Refusal> {
-    let Request { spec, form } = Request::parse(key, options, &head.headers)?;
+    let Request { mut spec, since, form } = Request::parse(key, options, &head.headers)?;
     let (api, recheck) = api.lasting(head);
-    let start = spec.start_revision;
-    // A compacted start revision is refused with a status, instead of with an error in a stream
-    // that has begun.
-    let view = api.handle.view()?;
-    // The watch begins with later changes, so no read has to be confirmed.
-    let _permitted = api.may_read(&view, &spec.key, &spec.range_end)?;
-    let compacted = view.compacted().map_err(|fatal| api.fail(fatal))?;
-    if start > 0 && start < compacted {
-        return Err(Refused::Compacted.into());
-    }
+    let start = check_start(&api, &spec, since).await?;
+    spec.start_revision = start;
     let prev = spec.prev_kv;
     let _places = reserve_places(&api, &spec).map_err(|Exhausted| {
         Refusal::overloaded(
@@ -158,16 +159,8 @@ pub(super) async fn answer(
     let writer = Writer { form, prev };
     // A watch that starts in the past has not reached this revision yet.
     let first = if start == 0 { writer.progress(revision) } else { writer.silence() };
-    let handle = api.handle.clone();
-    let watching = WatchSession {
-        writer,
-        notices,
-        telling: None,
-        handle,
-        recheck,
-        _places,
-        _control: control,
-    };
+    let watching =
+        WatchSession { writer, notices, telling: None, api, recheck, _places, _control: control };
     let body = stream::unfold((Some(first), Some(watching)), async |(first, watching)| {
         let mut watching = watching?;
         if let Some(first) = first {
@@ -190,6 +183,21 @@ pub(super) async fn answer(
     Ok(response)
 }
 
+/// Returns the revision at which a watch begins. One that cannot begin is refused with a status,
+/// instead of with an error in a stream.
+async fn check_start(api: &Api, spec: &Spec, since: Option<Time>) -> Result<u64, Refusal> {
+    // A member that lags would begin too early.
+    let view = if since.is_some() { api.handle.read_keys().await? } else { api.handle.view()? };
+    // The watch begins with later changes, so no read has to be confirmed.
+    let _permitted = api.may_read(&view, &spec.key, &spec.range_end)?;
+    let start = match since {
+        Some(time) => times::revision_at(api, &view, time.just_before()).await?.unsigned_abs() + 1,
+        None => spec.start_revision,
+    };
+    let compacted = view.compacted().map_err(|fatal| api.fail(fatal))?;
+    if start > 0 && start < compacted { Err(Refused::Compacted.into()) } else { Ok(start) }
+}
+
 fn reserve_places(api: &Api, spec: &Spec) -> Result<(Reservation, WatchPlace), Exhausted> {
     let client = api.requester.client();
     Ok((client.reserve(Resource::WatchStreams, 1)?, client.reserve_watch(spec.bytes())?))
@@ -201,7 +209,7 @@ struct WatchSession {
     notices: WatchNotices,
     /// Changes that are partly written.
     telling: Option<EventCursor>,
-    handle: Handle,
+    api: Api,
     recheck: Recheck,
     _places: (Reservation, WatchPlace),
     /// Dropping this ends the watch.
@@ -222,9 +230,12 @@ impl WatchSession {
             Err(lapse) => return end(lapse.into()),
         };
         match notice {
-            Some(Notice::Events { compacted, events, .. }) => {
-                (self.tell(EventCursor { events, compacted, next: 0 }), true)
-            }
+            Some(Notice::Events { compacted, events, .. }) => match stamps_of(&self.api, &events)
+                .await
+            {
+                Ok(stamps) => (self.tell(EventCursor { events, stamps, compacted, next: 0 }), true),
+                Err(refusal) => end(refusal),
+            },
             Some(Notice::Progress { revision, .. }) => (self.writer.progress(revision), true),
             Some(Notice::Compacted { .. }) => end(Refused::Compacted.into()),
             Some(Notice::Created { .. }) => (self.writer.silence(), true),
@@ -242,7 +253,7 @@ impl WatchSession {
 
     /// Returns the reason why the watch ended.
     fn ended(&self) -> Refusal {
-        match self.handle.check_watchable() {
+        match self.api.handle.check_watchable() {
             Err(rejected) => rejected.into(),
             Ok(()) => Refusal::unavailable(
                 "the node is stopping; resume on another member, from the revision after the last \
@@ -252,9 +263,15 @@ impl WatchSession {
     }
 }
 
+async fn stamps_of(api: &Api, events: &Events) -> Result<Vec<Stamp>, Refusal> {
+    stamps::of_events(&api.handle.view()?, events).await.map_err(|fatal| api.fail(fatal))
+}
+
 /// Changes that are being written.
 struct EventCursor {
     events: Events,
+    /// Stamps of the events, ascending.
+    stamps: Vec<Stamp>,
     /// Revision of the last compaction. Previous values are sent only for later changes, because
     /// only these can still be read.
     compacted: u64,
@@ -281,7 +298,11 @@ impl Writer {
             let revision = event.revision;
             match last {
                 Some(last) if last == revision => bytes.push(b','),
-                _ => self.begin_line(&mut bytes, revision),
+                _ => {
+                    let at = telling.stamps.partition_point(|it| it.last_revision < revision);
+                    let stamp = telling.stamps.get(at).filter(|it| it.covers(revision));
+                    self.begin_line(&mut bytes, revision, stamp);
+                }
             }
             let prev = self.prev && revision > telling.compacted;
             // Writing into memory cannot fail, here and below.
@@ -295,11 +316,19 @@ impl Writer {
         bytes.into()
     }
 
-    fn begin_line(self, bytes: &mut Vec<u8>, revision: u64) {
+    fn begin_line(self, bytes: &mut Vec<u8>, revision: u64, stamp: Option<&Stamp>) {
+        #[derive(Serialize)]
+        struct Head {
+            revision: u64,
+        }
         if self.form == Form::ServerSentEvents {
             let _ = write!(bytes, "id: {revision}\ndata: ");
         }
-        let _ = write!(bytes, "{{\"revision\":{revision},\"events\":[");
+        let head = Stamped { object: Head { revision }, stamp: stamp.map(StampFields) };
+        let _ = serde_json::to_writer(&mut *bytes, &head);
+        // The events follow within the same object.
+        bytes.pop();
+        bytes.extend_from_slice(b",\"events\":[");
     }
 
     fn end_line(self, bytes: &mut Vec<u8>) {
@@ -320,7 +349,7 @@ impl Writer {
         match self.form {
             Form::JsonLines => {
                 let mut bytes = Vec::new();
-                self.begin_line(&mut bytes, revision);
+                self.begin_line(&mut bytes, revision, None);
                 self.end_line(&mut bytes);
                 bytes.into()
             }
@@ -464,7 +493,7 @@ mod tests {
     /// Returns all pieces that are written for these events.
     fn written(writer: Writer, events: Vec<Arc<Event>>, compacted: u64) -> Bytes {
         let events = Arc::new(events.into_iter().collect());
-        let mut telling = EventCursor { events, compacted, next: 0 };
+        let mut telling = EventCursor { events, stamps: Vec::new(), compacted, next: 0 };
         let mut pieces = Vec::new();
         while telling.next < telling.events.len() {
             pieces.push(writer.events(&mut telling));

@@ -10,6 +10,6 @@
 //! | `pace` | decides when a hash pauses, and when it gives up |
 //! | `task` | proposes marks, delivers the reports, and compares them on the leader |
 
-mod pace;
+pub mod pace;
 pub mod task;
 pub mod thread;

@@ -10,7 +10,7 @@
 use std::time::Duration;
 
 /// Time of work between two pauses.
-pub(super) const TURN: Duration = Duration::from_millis(20);
+pub(in crate::node) const TURN: Duration = Duration::from_millis(20);
 
 /// Mean length of a pause, as a multiple of the turn before it.
 const PAUSE_PER_TURN: f64 = 3.0;
@@ -26,7 +26,7 @@ const PAUSES_UNTIL: Duration = Duration::from_secs(3600);
 
 /// Pace of one hash.
 #[derive(Debug)]
-pub(super) struct Pace {
+pub(in crate::node) struct Pace {
     /// Bytes by which the data could grow when the state was frozen.
     pub room_at_start: u64,
 }

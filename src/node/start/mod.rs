@@ -6,6 +6,7 @@
 //! | `disk` | durable state and durable effects of the lifecycle |
 //! | `surveys` | asks the other members for the lifecycle |
 //! | `restored` | creates the data directory of a cluster that starts from a backup |
+//! | `new_member` | validates the member that a restore command creates |
 //! | `term` | term of a forced or restored cluster |
 //! | `passwords` | makes imported members agree on the hashes of passwords |
 //! | `own_address` | this member's own URL: where it listens, and how the others learn it |
@@ -15,6 +16,7 @@
 pub mod disk;
 pub mod driver;
 pub mod interfaces;
+pub mod new_member;
 pub mod own_address;
 pub mod passwords;
 pub mod peer_tls;

@@ -32,6 +32,21 @@ pub fn found_restored<T, E: From<Fatal>>(
     peer_url: &str,
     fill: impl FnOnce(&RocksEngine) -> Result<T, E>,
 ) -> Result<(Identity, T), E> {
+    found_on_files(root, id, peer_url, |_| Ok(()), |engine, ()| fill(engine))
+}
+
+/// Like [`found_restored`]. First lets `place` create the directory of the state database, with the
+/// files of a checkpoint. Its result goes to `fill`.
+///
+/// # Errors
+/// As [`found_restored`], and any error of `place`.
+pub fn found_on_files<P, T, E: From<Fatal>>(
+    root: &Path,
+    id: u64,
+    peer_url: &str,
+    place: impl FnOnce(&Path) -> Result<P, E>,
+    fill: impl FnOnce(&RocksEngine, P) -> Result<T, E>,
+) -> Result<(Identity, T), E> {
     create_complete(root, |dir| {
         let data_dir = DataDir::open(dir.to_owned())?;
         let raft = data_dir.open_raft()?;
@@ -42,8 +57,9 @@ pub fn found_restored<T, E: From<Fatal>>(
         raftlog::store_prepared(&raft, &record)?;
 
         let name = raftlog::state_dir(FOUNDING_POSITION.index);
+        let placed = place(&dir.join(&name))?;
         let engine = data_dir.create_state(&name)?;
-        let filled = fill(&engine)?;
+        let filled = fill(&engine, placed)?;
         StateMachine::bootstrap(&engine, &record)?;
         drop(engine);
         let cluster_id = machine::cluster_id(&record);

@@ -2,7 +2,10 @@
 
 use serde_json::json;
 
-use crate::http::{Server, wire::Port};
+use crate::http::{
+    Server,
+    wire::{Port, untimed},
+};
 
 /// Returns the lines of all pages of a list: keys as they are, folders in brackets.
 async fn level(port: Port, target: &str) -> String {
@@ -52,7 +55,7 @@ async fn sizes_replace_values_on_every_page() {
     port.put("/b", "x".repeat(90_000)).await.is(204);
     let lines = port.get("/?list&sizes&keys_only&limit=1").await.is(200).lines();
     assert_eq!(
-        lines[0],
+        untimed(&lines[0]),
         json!({"key": "a", "size": 2, "create_revision": 2, "mod_revision": 2, "version": 1,
                "lease": 0})
     );

@@ -3,7 +3,10 @@
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde_json::{Value, json};
 
-use crate::http::{Server, wire::Port};
+use crate::http::{
+    Server,
+    wire::{Port, untimed},
+};
 
 async fn keys(port: Port, target: &str) -> Vec<String> {
     let list = port.get(target).await.is(200);
@@ -25,7 +28,7 @@ async fn list_returns_the_keys_with_a_prefix_in_order() {
     assert_eq!(list.header("content-type"), Some("application/x-ndjson"));
     assert_eq!(list.number("x-metastore-revision"), 7);
     assert_eq!(
-        list.lines(),
+        Vec::from_iter(list.lines().iter().map(untimed)),
         [
             json!({"key": "a/1", "value": "1", "create_revision": 4, "mod_revision": 7,
                    "version": 2, "lease": 0}),
@@ -35,7 +38,7 @@ async fn list_returns_the_keys_with_a_prefix_in_order() {
     );
     let odd = port.get("/a%ff?list&keys_only").await.is(200).lines();
     assert_eq!(
-        odd,
+        Vec::from_iter(odd.iter().map(untimed)),
         [json!({"key_base64": "Yf8=", "create_revision": 5, "mod_revision": 5, "version": 1,
                 "lease": 0})]
     );

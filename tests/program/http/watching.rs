@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use crate::http::{
     Server,
-    wire::{Answer, Connection, Port},
+    wire::{Answer, Connection, Port, untimed},
 };
 
 /// Open watch.
@@ -75,7 +75,7 @@ async fn watch_sends_one_line_per_revision() {
     port.put("/a", b"\xff").await.is(204);
     port.delete("/a").await.is(204);
     assert_eq!(
-        watch.changes().await,
+        untimed(&watch.changes().await),
         json!({"revision": 4, "events": [{"type": "put", "key": "a", "value_base64": "/w==",
             "create_revision": 2, "mod_revision": 4, "version": 2, "lease": 0,
             "prev": {"value": "0", "create_revision": 2, "mod_revision": 2, "version": 1,

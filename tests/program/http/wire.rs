@@ -261,3 +261,12 @@ impl Connection {
         read.expect("the server answers or closes in time").unwrap_or(0) > 0
     }
 }
+
+/// Returns an object without its `time`, which it must have.
+#[track_caller]
+pub fn untimed(object: &Value) -> Value {
+    let mut object = object.clone();
+    let time = object.as_object_mut().and_then(|fields| fields.remove("time"));
+    assert!(time.is_some_and(|time| time.is_string()), "no time in {object}");
+    object
+}

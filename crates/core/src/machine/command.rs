@@ -21,7 +21,7 @@ use super::txn;
 use crate::{
     error::Fatal,
     proto::{Command, Payload, command::Op, etcdserverpb::request_op::Request, replicate::Change},
-    version::{AUTH, NAMES, PROTOCOL, REPLICATION},
+    version::{AUTH, NAMES, PROTOCOL, REPLICATION, STAMPS},
 };
 
 /// Newest payload version that this program reads: the protocol version of the newest command it
@@ -81,9 +81,15 @@ pub fn encode_payload(commands: Vec<Command>) -> Vec<u8> {
 /// Like [`encode_payload`], with this version at least. Every member must support it: from
 /// [`APART`](crate::version::APART) on, the version also determines how changes are stored.
 pub fn encode_payload_from(version: u32, commands: Vec<Command>) -> Vec<u8> {
+    encode_payload_at(version, 0, commands)
+}
+
+/// Like [`encode_payload_from`], with the leader's Unix time in milliseconds if the version has one.
+pub fn encode_payload_at(version: u32, time_ms: u64, commands: Vec<Command>) -> Vec<u8> {
     let version = commands.iter().map(version_of).fold(version, u32::max);
+    let time_ms = if version >= STAMPS { time_ms } else { 0 };
     let count = commands.len();
-    compression::compress(Payload { version, commands }.encode_to_vec(), version, count)
+    compression::compress(Payload { version, commands, time_ms }.encode_to_vec(), version, count)
 }
 
 /// Decodes the data of a normal entry. If the data is `Bytes` and not compressed, the commands
@@ -279,14 +285,18 @@ mod tests {
             (vec![put(b"k", b"v"), mark.clone(), put(b"k", b"w")], 2),
         ] {
             let bytes = encode_payload(commands.clone());
-            assert_eq!(decode_payload(&bytes[..]).unwrap(), Payload { version, commands });
+            assert_eq!(
+                decode_payload(&bytes[..]).unwrap(),
+                Payload { version, commands, time_ms: 0 }
+            );
         }
     }
 
     #[test]
     fn an_unsupported_payload_version_stops_the_node_and_is_named() {
         for version in [0, PAYLOAD_VERSION + 1, u32::MAX] {
-            let bytes = Payload { version, commands: vec![put(b"a", b"b")] }.encode_to_vec();
+            let bytes =
+                Payload { version, commands: vec![put(b"a", b"b")], time_ms: 0 }.encode_to_vec();
             let fatal = decode_payload(&bytes[..]).unwrap_err();
             assert!(fatal.what.contains(&format!("version {version}, ")), "{fatal}");
             assert!(fatal.remedy.contains("run the version"), "{fatal}");

@@ -11,12 +11,13 @@ use super::{
     store::{
         decode,
         key_index::{self, Progress},
+        large_values::ValueResolver,
         read_view::{Keys, ReadView},
     },
 };
 use crate::{
     error::Fatal,
-    proto::{LogPosition, Refused, Tombstone, authpb::User},
+    proto::{AppliedState, LogPosition, Refused, Tombstone, authpb::User},
     storage::{Family, Pair, Reader, keys},
 };
 
@@ -70,6 +71,22 @@ pub(super) fn hash_state<E: From<Fatal>>(
     go_on: &dyn Fn() -> Result<(), E>,
 ) -> Result<StateHash, E> {
     hash_with(reader, go_on, &|(_, record)| Ok(record.clone()))
+}
+
+/// Hashes the state in a checkpoint, and returns it with the hash. Returns `None` if the checkpoint was
+/// made between two steps of a deletion. Calls `go_on` for each record and stops at its error.
+///
+/// # Errors
+/// When a record is damaged or the disk refuses a read.
+pub fn hash_checkpoint<E: From<Fatal>>(
+    reader: impl Reader + Sync,
+    go_on: &dyn Fn() -> Result<(), E>,
+) -> Result<Option<(AppliedState, StateHash)>, E> {
+    let applied = decode::applied(&reader)?;
+    if applied.deleting {
+        return Ok(None);
+    }
+    Ok(Some((applied, hash_state(&ValueResolver(reader), go_on)?)))
 }
 
 /// Hashes a state that nothing writes to. Of a password, only its existence counts.
@@ -188,7 +205,10 @@ fn replicated(
             let common = Tombstone { revision, sub, changes, ..Tombstone::default() };
             (revision > compacted).then(|| common.encode_to_vec().into())
         }
-        Family::History => (keys::history_parts(key)?.1 > compacted).then_some(row),
+        Family::History => {
+            let malformed = || decode::damaged(family, key, &"its key is malformed");
+            (keys::history_revision(key).ok_or_else(malformed)? > compacted).then_some(row)
+        }
         _ => Some(row),
     })
 }

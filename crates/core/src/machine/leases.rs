@@ -57,6 +57,7 @@ pub(super) fn expire<R: Reader>(
         for seen in &expire.leases {
             if let Some(lease) = writes.lease(seen.id)?
                 && (lease.renewal == seen.renewal || mutant!(ExpireRenewed))
+                && !writes.is_at_last_revision()
             {
                 end(writes, seen.id)?;
                 writes.commit();

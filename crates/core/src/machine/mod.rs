@@ -47,7 +47,7 @@ pub use auth::{Auth, ROOT, Right, SharedAuth, TokenChange};
 pub use backup::{
     BackupError, Check, Contents, Delta, Exported, Imported, Revisions, import, read_users,
 };
-pub use hash::{KvHash, StateHash, hash_without_passwords};
+pub use hash::{KvHash, StateHash, hash_checkpoint, hash_without_passwords};
 pub use initial::{store_founders, with_origin};
 pub use large_response::{LongResult, Query, Recipient, response_field};
 pub use members::{cluster_id, conf_state, founding_members, member, voters_after};
@@ -60,7 +60,7 @@ pub use store::format::stored_format;
 pub use store::history::ChangesPage;
 pub use store::kv_ref::PairRef;
 pub use store::large_values::POINTED_BYTES;
-pub use view::{RetainedHistory, Streamed, View};
+pub use view::{RetainedHistory, StampReader, Streamed, View};
 
 /// Result of applying a batch of log entries.
 #[derive(Debug, Clone)]

@@ -5,6 +5,8 @@ mod counting;
 mod deleting;
 mod relocation;
 mod replicating;
+mod restoring;
+mod stamping;
 mod step;
 
 use std::sync::Arc;
@@ -80,6 +82,8 @@ pub struct StateMachine<E> {
     counting: Counting,
     /// Maximum size of the deletions in one batch.
     at_once: Size,
+    /// Revision after which nothing more is applied.
+    last_revision: u64,
 }
 
 impl<E: Engine> StateMachine<E> {
@@ -107,7 +111,8 @@ impl<E: Engine> StateMachine<E> {
         // A version without users would let everybody into restored data that have some.
         let format =
             if present.auth().is_used() { format::WITH_AUTH } else { keys::OLDEST_STATE_FORMAT };
-        format::put(&mut batch, format);
+        // Data from an archive have the rows of a later format.
+        format::put(&mut batch, format.max(present.format.unwrap_or_default()));
         put_meta(&mut batch, keys::MEMBERS, &members);
         put_meta(&mut batch, keys::APPLIED, &AppliedState { index, term, ..present.applied });
         engine.write(batch, false)?;
@@ -147,6 +152,7 @@ impl<E: Engine> StateMachine<E> {
             relocation,
             counting,
             at_once,
+            last_revision: u64::MAX,
         };
         machine.note_progress(&Progress::load(machine.engine())?);
         machine.finish_deletions()?;
@@ -196,14 +202,14 @@ impl<E: Engine> StateMachine<E> {
         for decoded in decoded {
             bytes += decoded.bytes;
             applied_entries.push(step.entry(decoded)?);
-            let is_at_mark = step.mark.is_some() && !mutant!(PassOverMark);
-            if step.weight >= MAX_BATCH_RESPONSE_BYTES || step.has_deleted_much() || is_at_mark {
+            if step.ends_batch() {
                 break;
             }
         }
         let Step { writes, position, members, alarms, auth, tokens, mark, version, .. } = step;
         let replication = step.replication.map(Arc::new);
         let gap_until = step.gap_until;
+        let stamping = step.stamping;
         let is_cut = writes.has_deferred() || gap_until.is_some();
         let written = writes.finish();
         ahead.remember_unwritten(&written.batch);
@@ -213,7 +219,7 @@ impl<E: Engine> StateMachine<E> {
         if !applied_entries.is_empty() {
             let mut batch = written.batch;
             let LogPosition { index, term } = position;
-            let applied = AppliedState { index, term, ..written.applied };
+            let applied = stamping.with_times(AppliedState { index, term, ..written.applied });
             let applied = deletions::defer(&mut batch, applied, written.deferred);
             self.raise_format(&mut batch, version);
             if let Some(members) = &members

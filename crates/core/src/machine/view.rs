@@ -1,8 +1,12 @@
 //! Read access to the applied state.
 
+mod stamps;
+
 use std::{fs::File, io, ops::ControlFlow, path::Path, sync::Arc};
 
 use bytes::Bytes;
+
+pub use stamps::StampReader;
 
 use super::{
     BackupError, Check, Exported, RevisionChanges, Right, Ruled, SharedAuth, backup, compaction,
@@ -297,13 +301,12 @@ impl<E: Engine> View<E> {
     pub fn retain_history(&self) -> Result<RetainedHistory, Fatal> {
         // Holds the floor while the last compaction is read. This guard is not the one to keep: it
         // also holds the changes whose large records are still being relocated.
-        let _kept = self.keep_pointed();
+        let _kept = self.keep_history()?;
         let applied = self.applied_state()?;
-        Ok(RetainedHistory {
-            store: Arc::clone(&self.epoch),
-            compacted: applied.compacted,
-            _pin: self.engine().floor().keep_changes(compaction::changes_from(&applied)),
-        })
+        let compacted = applied.compacted;
+        let _pin =
+            self.engine().floor().keep_changes(compacted, compaction::changes_from(&applied));
+        Ok(RetainedHistory { store: Arc::clone(&self.epoch), compacted, _pin })
     }
 
     /// Returns whether the history belongs to this view's store.

@@ -25,7 +25,7 @@ use super::{
 };
 use crate::{
     error::Fatal,
-    proto::{AppliedState, Change, Deletion, KeyRecord, LeaseRecord, Refused, Tombstone},
+    proto::{AppliedState, Change, Deletion, KeyRecord, LeaseRecord, Refused, Stamp, Tombstone},
     storage::{Batch, Family, Pending, Reader, keys},
 };
 
@@ -58,6 +58,8 @@ pub(super) struct Writes<'a, R> {
     /// Rule for the size limit during a sort. All members must switch at the same log
     /// entry.
     pub sort_weight: SortWeight,
+    /// Revision after which a restore applies nothing more, even within a command.
+    pub last_revision: u64,
     /// Changes of the current command.
     open: Vec<Change>,
     revisions: Vec<RevisionChanges>,
@@ -162,6 +164,7 @@ impl<'a, R: Reader> Writes<'a, R> {
             leave_apart: false,
             notes_creation: false,
             sort_weight: SortWeight::Metadata,
+            last_revision: u64::MAX,
             open: Vec::new(),
             revisions: Vec::new(),
             existence: Vec::new(),
@@ -327,6 +330,10 @@ impl<'a, R: Reader> Writes<'a, R> {
     /// Returns the revision of the store as the current command sees it.
     pub fn revision(&self) -> u64 {
         self.applied.revision + u64::from(self.has_changed())
+    }
+
+    pub fn is_at_last_revision(&self) -> bool {
+        self.applied.revision >= self.last_revision
     }
 
     /// Returns a read view that includes the changes of the current command.
@@ -507,6 +514,10 @@ impl<'a, R: Reader> Writes<'a, R> {
             Some(record) => self.pending.put(Family::Meta, key, record),
             None => self.pending.delete(Family::Meta, key),
         }
+    }
+
+    pub fn set_stamp(&mut self, stamp: &Stamp) {
+        self.pending.put(Family::History, keys::stamp(stamp.last_revision), stamp.encode_to_vec());
     }
 
     pub fn set_lease(&mut self, lease: LeaseRecord) {

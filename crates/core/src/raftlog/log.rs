@@ -1,6 +1,10 @@
 //! Read side of the raft log: raft's `Storage` trait.
 
-use std::{cell::Cell, ops::Bound, sync::Arc};
+use std::{
+    cell::Cell,
+    ops::{Bound, Range},
+    sync::Arc,
+};
 
 use bytes::Bytes;
 use protobuf::Message as _;
@@ -23,6 +27,34 @@ use crate::{
 
 /// Bytes that are read at once when only the types of entries are needed.
 const SKIM_BYTES: u64 = 4 << 20;
+
+/// Returns the entries of a range in a raft database, until they have more than `max_bytes` or one is
+/// missing.
+///
+/// # Errors
+/// When the disk refuses the read or an entry is damaged.
+pub fn stored_entries<E: Engine>(
+    engine: &E,
+    indexes: Range<u64>,
+    max_bytes: u64,
+) -> Result<Vec<Entry>, Fatal> {
+    let key = |index| Bytes::copy_from_slice(&keys::entry(index));
+    let range = (Bound::Included(key(indexes.start)), Bound::Excluded(key(indexes.end)));
+    let mut entries = Vec::new();
+    let mut bytes = 0;
+    for (pair, index) in engine.scan(Family::Entries, range).zip(indexes) {
+        let (key, value) = pair?;
+        if keys::entry_index(&key)? != index {
+            break;
+        }
+        bytes += value.len() as u64;
+        entries.push(decode_entry(&value, index)?);
+        if bytes > max_bytes {
+            break;
+        }
+    }
+    Ok(entries)
+}
 
 /// Snapshot of the state machine that can be sent.
 #[derive(Debug, Clone)]
@@ -229,7 +261,7 @@ impl<E: Engine> RaftLog<E> {
         let mut entries = Vec::new();
         let on_disk = self.tail.first_index().unwrap_or(high).min(high);
         if low < on_disk {
-            self.read_engine(low, on_disk, max_bytes, &mut entries)?;
+            entries = stored_entries(&self.engine, low..on_disk, max_bytes)?;
         }
         let next = low + entries.len() as u64;
         if next >= on_disk {
@@ -261,31 +293,6 @@ impl<E: Engine> RaftLog<E> {
             }
         }
         Ok(entries)
-    }
-
-    fn read_engine(
-        &self,
-        low: u64,
-        high: u64,
-        max_bytes: u64,
-        entries: &mut Vec<Entry>,
-    ) -> Result<(), Fatal> {
-        let from = Bytes::copy_from_slice(&keys::entry(low));
-        let to = Bytes::copy_from_slice(&keys::entry(high));
-        let range = (Bound::Included(from), Bound::Excluded(to));
-        let mut bytes = 0;
-        for (pair, index) in self.engine.scan(Family::Entries, range).zip(low..) {
-            let (key, value) = pair?;
-            if keys::entry_index(&key)? != index {
-                return Err(Fatal::corrupt(format!("raft log entry {index} is missing")));
-            }
-            bytes += value.len() as u64;
-            entries.push(decode_entry(&value, index)?);
-            if bytes > max_bytes {
-                break;
-            }
-        }
-        Ok(())
     }
 
     /// Returns the term of the entry at `index`, or of the truncation point.

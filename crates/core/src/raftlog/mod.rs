@@ -25,7 +25,7 @@ use crate::proto::LogPosition;
 
 pub use agreement::Agreement;
 pub use durable_state::{DurableState, PeerStates};
-pub use log::RaftLog;
+pub use log::{RaftLog, stored_entries};
 pub use retention::{Retention, Space};
 pub use watermark::Watermark;
 pub use writer::{

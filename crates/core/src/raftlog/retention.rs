@@ -9,6 +9,10 @@ use std::collections::VecDeque;
 /// Size of the state below which no log is kept for it: its copy takes less than a second.
 const MIN_STATE_BYTES: u64 = 32 << 20;
 
+/// Bytes of log that are kept for an archive even if a new base would be cheaper. Its gap would be
+/// moments that cannot be restored.
+const MIN_UNARCHIVED_BYTES: u64 = 256 << 20;
+
 /// The log is measured in steps of one in this many of its bytes.
 const STEPS: u64 = 1024;
 
@@ -101,6 +105,12 @@ impl Retention {
             && self.bytes_after(index) <= (state_bytes / 2).min(self.room() / 4)
     }
 
+    /// Like [`Retention::is_worth_keeping`], for an archive that lacks the entries.
+    pub fn is_worth_archiving(&self, index: u64) -> bool {
+        let max_bytes = (self.space.state_bytes / 2).max(MIN_UNARCHIVED_BYTES);
+        index >= self.truncated && self.bytes_after(index) <= max_bytes.min(self.room() / 4)
+    }
+
     /// Returns whether the entries after `index` may be kept for a stronger reason than their cost:
     /// they take at most half of the room on the disk.
     pub fn has_room_for(&self, index: u64) -> bool {
@@ -132,6 +142,21 @@ mod tests {
         for index in (1234..=ENTRIES).step_by(997) {
             let excess = retention.bytes_after(index) - (ENTRIES - index) * 1000;
             assert!(excess <= ENTRIES * 1000 / STEPS + 1000, "{excess} after {index}");
+        }
+    }
+
+    #[test]
+    fn an_archive_that_is_away_never_fills_the_disk() {
+        const MIB: u64 = 1 << 20;
+        for (log, state, free, is_kept) in [
+            (200, 1, 9000, true),
+            (300, 1, 9000, false),
+            (300, 700, 9000, true),
+            (200, 700, 500, false),
+        ] {
+            let mut retention = Retention::new(0, 10, log * MIB);
+            retention.measured(Space { state_bytes: state * MIB, free_bytes: free * MIB });
+            assert_eq!(retention.is_worth_archiving(0), is_kept, "{log} {state} {free}");
         }
     }
 

@@ -19,6 +19,9 @@ pub enum Event {
     /// The time since the start. Due before each flush, and when requests
     /// [were held long enough](super::Replica::held_until).
     Time(Duration),
+    /// The Unix time in milliseconds. Due before each flush. It only goes into the entries, for the
+    /// stamps of their revisions.
+    WallClock(u64),
     /// A peer's message, from a member whose identity the transport checked.
     Message(Box<Message>),
     /// Carry out a command, membership changes included. Answered exactly once.
@@ -52,6 +55,8 @@ pub enum Event {
     /// The sizes of the state and of the free disk space were measured. Due before each
     /// [`Event::SnapshotMade`], and every few seconds without one.
     Measured(Space),
+    /// The archive no longer needs the log up to this index.
+    Archived(u64),
     /// The state machine was replaced by an installed snapshot.
     Restored(Restored),
     /// A snapshot of the state machine can be sent from now on. Everything

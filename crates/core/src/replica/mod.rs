@@ -111,6 +111,8 @@ pub struct Options {
     /// The lead moves to members with a higher number. With 0, this member leads only if no other
     /// can.
     pub leader_priority: u16,
+    /// Whether the log is kept for an archive, as it is for a member that lags.
+    pub has_archive: bool,
 }
 
 impl Options {
@@ -134,6 +136,7 @@ impl Options {
             protocol: PROTOCOL.oldest(),
             guards_removals: true,
             leader_priority: DEFAULT_PRIORITY,
+            has_archive: false,
         }
     }
 
@@ -202,6 +205,8 @@ pub struct Replica<E: Engine> {
     announcements: Announcements,
     /// Ticks since the start.
     now: u64,
+    /// Unix time in milliseconds; 0 until it is known.
+    wall_clock_ms: u64,
     elections: Elections,
     /// Role last reported to the runtime.
     told: Role,
@@ -256,6 +261,7 @@ impl<E: Engine> Replica<E> {
             peer_durability: PeerDurability::new(peer_states),
             announcements: Announcements::default(),
             now: 0,
+            wall_clock_ms: 0,
             elections: Elections::new(options.seed),
             told,
             stopping: false,
@@ -285,6 +291,7 @@ impl<E: Engine> Replica<E> {
         match event {
             Event::Tick => self.tick(effects),
             Event::Time(now) => self.pacing.set_time(now),
+            Event::WallClock(time_ms) => self.wall_clock_ms = time_ms,
             Event::Message(message) => self.step(*message),
             Event::Propose(command) => self.propose(command, None, effects),
             Event::ProposeFor(asker, command) => self.propose(command, Some(asker), effects),
@@ -298,6 +305,7 @@ impl<E: Engine> Replica<E> {
             Event::Applied(batch) => return self.applied(batch, effects),
             Event::Durable(index) => return self.shorten(index, effects),
             Event::Measured(space) => return self.measured(space, effects),
+            Event::Archived(index) => self.snapshots.archived(index),
             Event::Restored(restored) => self.restored(restored, effects),
             Event::SnapshotMade(made) => return self.snapshot_made(&made, effects),
             Event::SnapshotDropped => self.node.mut_store().withdraw_snapshot(),
@@ -447,8 +455,9 @@ impl<E: Engine> Replica<E> {
             let ids: Vec<RequestId> = batch.iter().filter_map(|it| it.command.id).collect();
             let askers: BTreeSet<u64> = batch.iter().filter_map(|queued| queued.asker).collect();
             let commands: Vec<_> = batch.into_iter().map(|queued| queued.command).collect();
-            let data = command::encode_payload_from(
+            let data = command::encode_payload_at(
                 self.payload_version(),
+                self.wall_clock_ms,
                 mutant!(ProposeTwice, commands, [&commands[..]; 2].concat()),
             );
             self.pacing.proposed(ids.len(), data.len(), self.proposals.entries_in_flight() + 1);

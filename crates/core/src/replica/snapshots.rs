@@ -63,9 +63,11 @@ pub(super) struct Snapshots {
     transfers: BTreeMap<u64, SnapshotTransfer>,
     /// Receivers that are catching up after their transfer.
     following: BTreeMap<u64, CatchUp>,
-    /// Index up to which every member has the log, as known to any leader. At start, the index
-    /// before the first log entry, so that the log is kept for a member that is away.
+    /// Index up to which every member and the archive have the log, as known to any leader. At start,
+    /// the index before the first log entry, so that the log is kept for a member that is away.
     held: u64,
+    /// Index up to which the archive has the log, as known to this member; at least `held`.
+    archived: u64,
     /// Newest index up to which the state is known to be durable.
     durable: u64,
 }
@@ -80,6 +82,7 @@ impl Snapshots {
             transfers: BTreeMap::new(),
             following: BTreeMap::new(),
             held: truncated,
+            archived: truncated,
             durable: applied,
         }
     }
@@ -92,6 +95,11 @@ impl Snapshots {
     /// stays true, except for members that join later, and those take a snapshot first.
     pub fn held(&mut self, index: u64) {
         self.held = self.held.max(index);
+        self.archived(index);
+    }
+
+    pub fn archived(&mut self, index: u64) {
+        self.archived = self.archived.max(index);
     }
 
     pub fn appended(&mut self, bytes: u64) {
@@ -198,13 +206,19 @@ impl<E: Engine> Replica<E> {
         self.compact(index.min(self.held_by_all()), effects)
     }
 
-    /// Returns the index up to which every member has the log, as far as this member knows.
+    /// Returns the index up to which every member and the archive have the log, as far as this member
+    /// knows. Heartbeats carry it, so that the next leader still has what the archive lacks.
     pub(super) fn held_by_all(&self) -> u64 {
         if !self.leads() {
             return self.snapshots.held;
         }
         let progress = self.node.raft.prs().iter();
-        progress.map(|(_, progress)| progress.matched).min().unwrap_or_default()
+        let matched = progress.map(|(_, progress)| progress.matched);
+        matched.chain(self.archived()).min().unwrap_or_default()
+    }
+
+    fn archived(&self) -> Option<u64> {
+        self.options.has_archive.then_some(self.snapshots.archived)
     }
 
     /// Returns how many entries to keep behind a snapshot of this index by default. Limits their
@@ -229,7 +243,8 @@ impl<E: Engine> Replica<E> {
         let sending = self.snapshots.transfers.values().map(|transfer| transfer.position.index);
         let retention = self.node.store().retention();
         let needed = sending.chain(received).filter(|index| retention.has_room_for(*index));
-        let target = needed.fold(index, u64::min);
+        let unarchived = self.archived().filter(|index| retention.is_worth_archiving(*index));
+        let target = needed.chain(unarchived).fold(index, u64::min);
         if target < self.node.store().first() {
             return Ok(());
         }

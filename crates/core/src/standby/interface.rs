@@ -8,7 +8,7 @@ use std::{path::PathBuf, sync::Arc, time::Duration};
 use bytes::Bytes;
 
 use crate::{
-    error::Fatal,
+    error::{Trouble, Worked},
     machine::{BackupError, View},
     proto::{
         Fence, GrantedLease, KeysChecksum, Replication, Successor, Users, mvccpb::Event,
@@ -16,36 +16,6 @@ use crate::{
     },
     storage::{Engine, bolt::Reader},
 };
-
-/// Reason why a task cannot go on.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Trouble {
-    /// The task begins again after a pause. The text is for the operator.
-    Passing(String),
-    /// This member must stop.
-    Fatal(Fatal),
-}
-
-/// Result of a part of a task.
-pub type Worked<T> = Result<T, Trouble>;
-
-impl From<Fatal> for Trouble {
-    fn from(fatal: Fatal) -> Self {
-        Self::Fatal(fatal)
-    }
-}
-
-impl From<String> for Trouble {
-    fn from(problem: String) -> Self {
-        Self::Passing(problem)
-    }
-}
-
-impl From<&str> for Trouble {
-    fn from(problem: &str) -> Self {
-        Self::Passing(problem.to_owned())
-    }
-}
 
 impl From<BackupError> for Trouble {
     fn from(error: BackupError) -> Self {

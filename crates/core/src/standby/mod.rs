@@ -46,10 +46,10 @@ use std::{
     time::Duration,
 };
 
-pub use interface::{
-    Cluster, Description, Kind, Link, Source, Trouble, Watch, WatchMessage, Worked,
-};
+pub use interface::{Cluster, Description, Kind, Link, Source, Watch, WatchMessage};
 pub use lineage::check_source;
+
+pub use crate::error::{Trouble, Worked};
 
 use crate::{
     error::Fatal,

@@ -125,10 +125,10 @@ impl Floor {
         self.pin(revision, None)
     }
 
-    /// Protects only the changes from `changes_from` on, until the guard is dropped. The caller must
-    /// hold another guard meanwhile that shows that they are still there.
-    pub fn keep_changes(&self, changes_from: u64) -> HistoryPin {
-        self.pin(u64::MAX, Some(changes_from))
+    /// Protects the changes from `changes_from` on and the stamps from `compacted` on, until the guard
+    /// is dropped. The caller must hold another guard meanwhile that shows that they are still there.
+    pub fn keep_changes(&self, compacted: u64, changes_from: u64) -> HistoryPin {
+        self.pin(compacted, Some(changes_from))
     }
 
     fn pin(&self, revision: u64, changes_from: Option<u64>) -> HistoryPin {

@@ -18,7 +18,7 @@ pub const RAFT_FORMAT_VERSION: u32 = 1;
 /// Format version of the state database that this version writes once all members can read it. It
 /// is also the format version of a snapshot, which is a state database. See
 /// [`version`](crate::version).
-pub const STATE_FORMAT_VERSION: u32 = 7;
+pub const STATE_FORMAT_VERSION: u32 = 8;
 
 /// Oldest format version of the state database that this version reads. New databases are written
 /// in it.
@@ -94,6 +94,9 @@ pub const AUTH_ROLES: &[u8] = b"auth/role/";
 
 /// `meta`: prefix of the keys that [`pointed`] returns.
 const POINTED: &[u8] = b"pointed";
+
+/// `history`: prefix of the keys that [`stamp`] returns. No escaped key begins like this.
+const STAMP: [u8; 2] = [0x00, 0x00];
 
 /// Encoding of a zero byte within an escaped key.
 const ESCAPED_ZERO: [u8; 2] = [0x00, 0xff];
@@ -182,6 +185,19 @@ pub fn history(key: &[u8], revision: u64, sub: u32) -> Vec<u8> {
     encoded
 }
 
+/// `history`: returns the key of the stamp that ends with this revision. Since format 8.
+///
+/// The key ends like a sample of the next revision. So it becomes garbage by the same rule, once its
+/// last revision is before the compaction.
+pub fn stamp(last_revision: u64) -> Vec<u8> {
+    [&STAMP[..], &TERMINATOR, &change(last_revision.saturating_add(1), 0)].concat()
+}
+
+/// `history`: returns the range of the stamps that end with this revision or a later one.
+pub fn stamps_from(revision: u64) -> KeyBounds {
+    (Bound::Included(stamp(revision).into()), Bound::Included(stamp(u64::MAX).into()))
+}
+
 /// Returns the prefix that all samples of `key`, and no others, have.
 pub fn history_prefix(key: &[u8]) -> Vec<u8> {
     let zeros = key.iter().filter(|&&byte| byte == 0).count();
@@ -207,8 +223,8 @@ pub fn history_parts(encoded: &[u8]) -> Result<(Vec<u8>, u64, u32), Fatal> {
         .ok_or_else(|| malformed("history", encoded))
 }
 
-/// Decodes only the revision from a key that [`history`] returned. Returns `None` if the key is
-/// malformed.
+/// Decodes only the revision from a key that [`history`] or [`stamp`] returned. Returns `None` if
+/// the key is malformed.
 pub fn history_revision(encoded: &[u8]) -> Option<u64> {
     let (prefix, place) = encoded.split_last_chunk::<REVISION_BYTES>()?;
     prefix.ends_with(&TERMINATOR).then_some(())?;

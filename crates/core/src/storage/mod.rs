@@ -41,7 +41,7 @@ pub enum Family {
     Changes,
     /// State database: key -> tombstone or, from format 6 on, the metadata of a key that exists.
     Deleted,
-    /// State database: (key, revision, sub) of every 16th change of a key.
+    /// State database: (key, revision, sub) of every 16th change of a key, and the stamps of revisions.
     History,
     /// State database: lease id -> lease.
     Leases,

@@ -153,12 +153,15 @@ fn entry(entry: &Entry) -> String {
     let payload = match entry.get_entry_type() {
         EntryType::EntryNormal if entry.data.is_empty() => Ok(Payload::default()),
         EntryType::EntryNormal => command::decode_payload(entry.data.clone()),
-        _ => command::decode_command(entry.context.clone())
-            .map(|command| Payload { version: 1, commands: vec![command] }),
+        _ => command::decode_command(entry.context.clone()).map(|command| Payload {
+            version: 1,
+            commands: vec![command],
+            time_ms: 0,
+        }),
     };
     let text = match payload {
         Ok(Payload { commands, .. }) if commands.is_empty() => "empty".to_owned(),
-        Ok(Payload { version, commands }) => {
+        Ok(Payload { version, commands, .. }) => {
             let texts = commands.iter().map(operation).collect::<Vec<_>>().join(" + ");
             if version == 1 { texts } else { format!("{texts} in protocol {version}") }
         }

@@ -403,6 +403,9 @@ impl Node {
         // Held requests go on with the next event, so their timer is late by up to a tick.
         let time = Event::Time(Duration::from_micros(sim.now));
         process.replica.handle(time, &mut effects).unwrap_or_else(|e| panic!("{e}"));
+        // The clocks of the members differ by seconds.
+        let clock = Event::WallClock(1 + sim.now / MS + self.id % 3 * 2_000);
+        process.replica.handle(clock, &mut effects).unwrap_or_else(|e| panic!("{e}"));
         process.replica.flush(&mut effects).unwrap_or_else(|e| panic!("{e}"));
         let status = process.replica.status();
         assert!(status.applied_index <= status.commit_index, "applied more than is committed");

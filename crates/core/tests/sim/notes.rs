@@ -54,8 +54,10 @@ pub fn event(sim: &mut Sim, node: u64, event: &Event) {
         | Event::Restored(_)
         | Event::SnapshotMade(_)
         | Event::Measured(_)
+        | Event::Archived(_)
         | Event::StepDown
         | Event::Time(_)
+        | Event::WallClock(_)
         | Event::Suspend(_)
         | Event::PollPassed(_) => {
             sim.note("event", node, &[], || format!("{event:?}").chars().take(60).collect());

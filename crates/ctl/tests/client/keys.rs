@@ -51,7 +51,7 @@ pub fn listings_and_imports(sh: &Shell) {
     assert!(resumed["created"] == 1300 && resumed["unchanged"] == 200, "{resumed}");
 
     assert_eq!(sh.ok("$M ls"), "/\nbig/\nz\n");
-    assert_eq!(sh.ok("$M ls / -l | xargs"), "- - - /a/ 2 3 - /a0\n");
+    assert_eq!(sh.ok("$M ls / -l | awk '{print $1, $2, $3, $6}' | xargs"), "- - - /a/ 2 3 - /a0\n");
     assert_eq!(sh.ok("$M ls -r --rev 2"), "/a/1\n/a/b/2\n/a0\nz\n");
     assert_eq!(sh.ok("$M du / --depth 2 | xargs"), "1 8 /a/b/ 2 13 /a/ 3 19 /\n");
     assert_eq!(sh.json("$M du big/")["keys"], 1500);
@@ -71,8 +71,8 @@ pub fn log_and_revert(sh: &Shell) {
     assert_eq!(sh.ok("$M log"), "");
     sh.ok("$M put a/1 x; $M put a/2 y; $M put a/1 z; $M put a/11 n; $M del a/2; $M put b o");
     let log = "6 delete a/2\n5 put a/11 n\n4 put a/1 z\n3 put a/2 y\n2 put a/1 x\n";
-    assert_eq!(sh.ok("$M log a/"), log);
-    assert_eq!(sh.ok("$M log a/1 --exact -n 1"), "4 put a/1 z\n");
+    assert_eq!(sh.ok("$M log a/ | cut -d' ' -f1,4-"), log);
+    assert_eq!(sh.ok("$M log a/1 --exact -n 1 | cut -d' ' -f1,4-"), "4 put a/1 z\n");
     assert_eq!(sh.ok("$M watch a/ --prefix --rev 2 -n 5 | sort -r"), log);
     assert_eq!(sh.ok("$M revert a/1 --exact --to 3 --dry-run"), "update a/1 \"z\" -> \"x\"\n");
     assert_eq!(sh.ok("$M revert a/ --to 3"), "changed 3 keys at revision 8\n");
@@ -81,7 +81,7 @@ pub fn log_and_revert(sh: &Shell) {
     sh.ok("$M compact 5");
     sh.fails("$M revert a/ --to 3", 1, "name revision 5 or a later one");
     sh.fails("$M revert a/ --to 99", 1, "future revision");
-    let (log, note) = sh.start("$M log a/").ends(0);
+    let (log, note) = sh.start("$M log a/ | cut -d' ' -f1,4-").ends(0);
     assert!(log.ends_with("6 delete a/2\n") && note.contains("revision 5"), "{log}{note}");
 }
 

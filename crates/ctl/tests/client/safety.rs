@@ -90,5 +90,5 @@ async fn commands_work_without_their_temporary_directory() {
     let (_cluster, sh) = member().await;
     let run = |line: &str| sh.ok(&format!("export TMPDIR=/dev/null/none; {line}"));
     run("$M put k old && EDITOR='echo new >' $M edit k && $M revert k --to 2");
-    assert_eq!(run("$M log"), "4 put k old\n3 put k new\n2 put k old\n");
+    assert_eq!(run("$M log | cut -d' ' -f1,4-"), "4 put k old\n3 put k new\n2 put k old\n");
 }

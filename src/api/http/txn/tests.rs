@@ -15,7 +15,7 @@ use crate::proto::{
 const MAX_OPERATIONS: usize = 128;
 
 fn parse(body: &[u8]) -> Result<TxnRequest, Refusal> {
-    super::parse(body, MAX_OPERATIONS)
+    super::parse(body, MAX_OPERATIONS).map(|(request, _)| request)
 }
 
 fn code(body: &str) -> &'static str {

@@ -34,6 +34,11 @@ async function readKey(key, { revision, ...options } = {}) {
     created: header("create-revision"),
     version: header("version"),
     lease: header("lease"),
+    stamp: showStamp({
+      time: header("time"),
+      user: decodeURIComponent(header("user") ?? ""),
+      cause: header("cause"),
+    }),
   };
 }
 
@@ -57,10 +62,11 @@ async function openKey(key, lastSeen) {
   await loadHistory(list, { key, current, signal }, current ? current.revision - 1 : lastSeen);
 }
 
-function keyFacts({ bytes, revision, created, version, lease }) {
+function keyFacts({ bytes, revision, created, version, lease, stamp }) {
   return facts({
     Size: showSize(bytes.length),
     Revision: revision,
+    ...(stamp && { Changed: stamp }),
     "First revision": created,
     Version: version,
     Lease: lease ? link(`#leases/${lease}`, lease) : "none",
@@ -110,15 +116,16 @@ function historyEnd(subject, revision) {
   return row;
 }
 
-function historyRow({ key, current }, { revision, version, lease }) {
+function historyRow({ key, current }, { revision, version, lease, stamp }) {
   const read = async () => (await readKey(key, { revision })).bytes;
   const putBack = async () => {
     const old = { lease, isAlive: lease && (await isLeaseAlive(lease)) };
     reviewWrite(key, current, await read(), { old });
   };
+  const details = `version ${version}${stamp && `, ${stamp}`}`;
   return el(
     "li.bar",
-    el("span.grow", `Revision ${revision} `, el("span.muted", `version ${version}`)),
+    el("span.grow", `Revision ${revision} `, el("span.muted", details)),
     button("View", async () =>
       openDialog(`${showKey(key)} at revision ${revision}`, valueView(await read())),
     ),

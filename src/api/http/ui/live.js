@@ -50,7 +50,7 @@ function liveFilter() {
   return ({ key }) => !wanted || !key || showKey(key).toLowerCase().includes(wanted);
 }
 
-function takeRevision({ revision, events = [], isTooLong }) {
+function takeRevision({ revision, events = [], isTooLong, ...stamp }) {
   live.revision = revision;
   live.total += events.length;
   if (isTooLong)
@@ -59,7 +59,7 @@ function takeRevision({ revision, events = [], isTooLong }) {
   for (const { type, key, value = "", value_base64 } of matching.slice(-LIVE_ROWS)) {
     // The preview is a copy, because a slice would keep the whole value in memory.
     const preview = value_base64 ? "(binary)" : [...value.slice(0, PREVIEW_LENGTH)].join("");
-    live.changes.push({ revision, type, key, preview });
+    live.changes.push({ revision, type, key, preview, stamp });
   }
   live.changes.splice(0, live.changes.length - LIVE_ROWS);
 }
@@ -75,12 +75,13 @@ function drawLive() {
   rows.forEach((row, at) => row.isConnected || body.insertBefore(row, rows[at - 1] ?? null));
 }
 
-function changeRow({ revision, type, key, preview }) {
+function changeRow({ revision, type, key, preview, stamp = {} }) {
   const tone = { put: "good", delete: "bad" }[type] ?? "warn";
   const lastSeen = type === "delete" ? revision - 1 : revision;
   const name = key && link(`${keyHash(key)}@${lastSeen}`, showKey(key));
+  const cells = [revision, el(`span.badge.${tone}`, type), name, preview, showStamp(stamp)];
   return el(
     "tr",
-    [revision, el(`span.badge.${tone}`, type), name, preview].map((cell) => el("td", cell)),
+    cells.map((cell) => el("td", cell)),
   );
 }

@@ -66,6 +66,20 @@ function showDuration(seconds) {
   return `${Math.floor(seconds / 86400)} days`;
 }
 
+/** Returns a time of the API in the zone of the browser. Today's has no date. */
+function showTime(time) {
+  const date = new Date(time);
+  const isToday = date.toDateString() === new Date().toDateString();
+  return date.toLocaleString([], { dateStyle: isToday ? undefined : "medium", timeStyle: "medium" });
+}
+
+/** Returns when a revision was made and by whom, or "" if it has no stamp. */
+function showStamp({ time, user, cause }) {
+  if (!time) return "";
+  const reason = { expiry: ", lease expired", copy: ", copied" }[cause];
+  return showTime(time) + (reason ?? (user ? ` by ${showKey(toKey(user))}` : ""));
+}
+
 /** Returns a hex dump of bytes that begin at `offset` in their value. */
 function hexDump(bytes, offset) {
   const lines = [];

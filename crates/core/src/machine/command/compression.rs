@@ -77,7 +77,7 @@ mod tests {
 
     fn is_compressed(version: u32, commands: Vec<Command>) -> bool {
         let data = encode_payload_from(version, commands.clone());
-        let payload = Payload { version, commands };
+        let payload = Payload { version, commands, time_ms: 0 };
         assert_eq!(decode_payload(&data[..]).unwrap(), payload);
         assert_eq!(payload_bytes(&data.clone().into()), payload.encoded_len());
         data != payload.encode_to_vec()

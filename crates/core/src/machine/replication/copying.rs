@@ -55,6 +55,9 @@ pub fn append<R: Reader>(writes: &mut Writes<'_, R>, append: &CopiedChanges) -> 
         if change.sub == 0 {
             writes.commit();
         }
+        if writes.is_at_last_revision() {
+            break;
+        }
         let before = writes.counted(&change.key)?;
         // Ends the batch before the replaced records fill the memory.
         let mut replaced = Size::default();

@@ -5,7 +5,10 @@ use std::sync::Arc;
 use prost::Message;
 use raft::eraftpb::{ConfChangeV2, ConfState, Entry, EntryType};
 
-use super::{MAX_DELETED_BYTES, MAX_ENTRY_RESPONSE_BYTES, MAX_RESPONSE_BYTES, StateMachine};
+use super::{
+    MAX_BATCH_RESPONSE_BYTES, MAX_DELETED_BYTES, MAX_ENTRY_RESPONSE_BYTES, MAX_RESPONSE_BYTES,
+    StateMachine, stamping::Stamping,
+};
 use crate::{
     error::Fatal,
     machine::{
@@ -68,6 +71,7 @@ pub(super) struct Step<'a, E> {
     pub replication: Option<Replication>,
     /// Revision of a compaction that passes revisions which this store never had, if there was one.
     pub gap_until: Option<u64>,
+    pub stamping: Stamping,
     /// Users and roles before the next command.
     pub present_auth: Arc<Auth>,
     /// Users and roles after the entries so far, if they changed.
@@ -87,6 +91,7 @@ impl<'a, E: Engine> Step<'a, E> {
     pub fn new(machine: &'a StateMachine<E>, ahead: &'a Prefetched<'a, E>) -> Self {
         let mut writes = Writes::remembering(ahead, machine.applied);
         writes.notes_creation = machine.writes_index();
+        writes.last_revision = machine.last_revision;
         Self {
             machine,
             writes,
@@ -95,6 +100,7 @@ impl<'a, E: Engine> Step<'a, E> {
             alarms: None,
             replication: None,
             gap_until: None,
+            stamping: Stamping::new(&machine.applied),
             present_auth: machine.auth(),
             auth: None,
             tokens: Vec::new(),
@@ -119,7 +125,8 @@ impl<'a, E: Engine> Step<'a, E> {
             // The first entry of a new leader, or an entry that raft emptied.
             EntryType::EntryNormal if entry.get_data().is_empty() => {}
             EntryType::EntryNormal => {
-                let Payload { version, commands } = payload.map_err(at_entry)?;
+                let Payload { version, commands, time_ms } = payload.map_err(at_entry)?;
+                self.stamping.advance(time_ms);
                 self.writes.leave_apart = version >= APART;
                 self.writes.max_deleted_bytes = (version < STEPS).then_some(MAX_DELETED_BYTES);
                 self.writes.sort_weight = if version < KEY_INDEX {
@@ -129,19 +136,22 @@ impl<'a, E: Engine> Step<'a, E> {
                 };
                 self.version = self.version.max(version);
                 let mut commands = commands.into_iter().peekable();
-                while let Some(command) = commands.next() {
+                while let Some(command) = commands.next_if(|_| !self.writes.is_at_last_revision()) {
                     // Later commands of the entry must find the keys deleted, so only the last one
                     // may defer.
                     let defers = version >= STEPS && commands.peek().is_none();
                     self.writes.begin(defers.then_some(self.machine.at_once));
+                    let before = self.writes.revision();
                     let outcome = match self.command(&command) {
                         Ok(outcome) => outcome,
                         Err(Stop::Refused(refused)) => answer(Is::Refused(refused.into())),
                         Err(Stop::Fatal(fatal)) => return Err(fatal),
                     };
                     self.writes.commit();
+                    self.stamping.note(&mut self.writes, before, &command);
                     applied.outcomes.push(self.answered(&command, outcome));
                 }
+                self.stamping.close(&mut self.writes);
             }
             // Raft's own entry for leaving a joint configuration.
             EntryType::EntryConfChange | EntryType::EntryConfChangeV2
@@ -170,10 +180,14 @@ impl<'a, E: Engine> Step<'a, E> {
         Ok(())
     }
 
-    /// Returns whether the batch must end because of its deletions: they have reached the maximum
-    /// size, or some are deferred to after the batch.
-    pub fn has_deleted_much(&self) -> bool {
-        self.writes.has_deferred() || self.writes.deleted().reaches(self.machine.at_once)
+    /// Returns whether the batch must end: its responses or its deletions have reached the maximum
+    /// size, changes are deferred to after it, or it has reached a mark or the last revision.
+    pub fn ends_batch(&self) -> bool {
+        self.weight >= MAX_BATCH_RESPONSE_BYTES
+            || self.writes.deleted().reaches(self.machine.at_once)
+            || self.writes.has_deferred()
+            || (self.mark.is_some() && !mutant!(PassOverMark))
+            || self.writes.is_at_last_revision()
     }
 
     /// Returns the maximum size of the response to the next command of the entry.

@@ -9,7 +9,7 @@ use crate::{
     error::Fatal,
     proto::{
         Alarms, AppliedState, Change, CopiedChanges, Deletions, Installation, KeptChanges,
-        KeyRecord, LeaseRecord, LogPosition, Members, Replication, Tombstone,
+        KeyRecord, LeaseRecord, LogPosition, Members, Replication, Stamp, Tombstone,
     },
     storage::{Family, KeyBounds, Reader, keys},
 };
@@ -99,6 +99,12 @@ impl Record for CopiedChanges {
                 && change.revision > self.after
                 && change.create_revision <= change.revision
         })
+    }
+}
+
+impl Record for Stamp {
+    fn is_possible(&self) -> bool {
+        are_possible(&[self.last_revision]) && self.first_revision <= self.last_revision
     }
 }
 

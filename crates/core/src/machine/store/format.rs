@@ -3,7 +3,7 @@
 use crate::{
     error::Fatal,
     storage::{Batch, Family, Reader, keys},
-    version::{self, APART, AUTH, KEY_INDEX, POINTERS, PROTOCOL, REPLICATION, STEPS},
+    version::{self, APART, AUTH, KEY_INDEX, POINTERS, PROTOCOL, REPLICATION, STAMPS, STEPS},
 };
 
 /// First format in which changes reference the previous state of their key instead of copying it.
@@ -23,6 +23,9 @@ pub(in crate::machine) const INDEXED: u32 = 6;
 
 /// First format in which a cluster may be read-only.
 const WITH_REPLICATION: u32 = 7;
+
+/// First format in which revisions have a stamp.
+const STAMPED: u32 = 8;
 
 /// Returns the format version that a state database has stored, if any.
 ///
@@ -47,7 +50,8 @@ pub(in crate::machine) const fn since(protocol: u32) -> u32 {
         STEPS..AUTH => STEPPED,
         AUTH..KEY_INDEX => WITH_AUTH,
         KEY_INDEX..REPLICATION => INDEXED,
-        REPLICATION.. => WITH_REPLICATION,
+        REPLICATION..STAMPS => WITH_REPLICATION,
+        STAMPS.. => STAMPED,
     }
 }
 
@@ -61,7 +65,8 @@ pub(in crate::machine) const fn protocol_of(format: u32) -> u32 {
         STEPPED => STEPS,
         WITH_AUTH => AUTH,
         INDEXED => KEY_INDEX,
-        WITH_REPLICATION.. => REPLICATION,
+        WITH_REPLICATION => REPLICATION,
+        STAMPED.. => STAMPS,
     }
 }
 

@@ -12,6 +12,7 @@ mod pointers;
 mod range;
 mod replay;
 mod replication;
+mod stamps;
 mod state;
 mod support;
 

@@ -1,0 +1,80 @@
+//! The only member of a cluster that a restore creates.
+
+use std::path::PathBuf;
+
+use metastore_client::Report;
+
+use crate::{
+    config::{check_path, parse_cluster},
+    error::Fatal,
+    node::MemberDir,
+};
+
+/// Peer URL of the member of a rehearsed restore, which never starts.
+pub const REHEARSAL_URL: &str = "http://127.0.0.1:12379";
+
+/// Id, address and directory of the member.
+#[derive(Debug, Clone)]
+pub struct NewMember {
+    /// Parent of the member's own directory, `{data_dir}/{id}`.
+    data_dir: PathBuf,
+    /// Id of the member, 1 or higher.
+    pub id: u64,
+    /// Its peer URL.
+    pub peer_url: String,
+}
+
+impl NewMember {
+    /// Checks the options of a restore. `cluster` is the peer URL in the form of `--cluster`.
+    ///
+    /// # Errors
+    /// When they do not name one member.
+    pub fn new(data_dir: PathBuf, id: u64, cluster: &str) -> Result<Self, Fatal> {
+        check_path("--data-dir", &data_dir)?;
+        if id == 0 {
+            return Err(Fatal::new("--id is 0", "ids count from 1"));
+        }
+        let mut entries = parse_cluster(cluster)?;
+        let is_named = !cluster.trim_start().starts_with("http");
+        match (entries.pop(), entries.is_empty()) {
+            (Some(entry), true) if !is_named || entry.id == id => {
+                Ok(Self { data_dir, id, peer_url: entry.url })
+            }
+            (_, true) => Err(Fatal::new(
+                format!("--cluster does not name member {id}"),
+                "give the peer URL of the member that --id names",
+            )),
+            _ => Err(Fatal::new(
+                "--cluster lists more than one member, but a restored cluster begins with one",
+                "give the peer URL of the first, and add the others once it runs",
+            )),
+        }
+    }
+
+    /// Returns the member's own directory.
+    ///
+    /// # Errors
+    /// When a start would open another member's data instead.
+    pub fn root(&self) -> Result<PathBuf, Fatal> {
+        if MemberDir::new(&self.data_dir)?.has_etcd_member() {
+            let what =
+                format!("{} holds a member that was started as etcd", self.data_dir.display());
+            return Err(Fatal::new(what, "name another --data-dir, or move that member away"));
+        }
+        Ok(self.data_dir.join(self.id.to_string()))
+    }
+
+    /// Adds the command that starts the member to the report of its restore.
+    pub fn with_start(&self, mut report: Report) -> Report {
+        let Self { id, peer_url, .. } = self;
+        let dir = self.data_dir.display();
+        report.text += &format!(
+            "\nstart it with: metastore --id {id} --data-dir {dir} --cluster {id}={peer_url}"
+        );
+        report.json["data_dir"] = dir.to_string().into();
+        report.json["id"] = (*id).into();
+        report.json["id_text"] = id.to_string().into();
+        report.json["peer_url"] = peer_url.as_str().into();
+        report
+    }
+}

@@ -1,0 +1,325 @@
+//! The continuous back-up into a directory, and the commands that read it. `make backup` has an S3
+//! server and faults.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
+use age::secrecy::ExposeSecret as _;
+use reqwest::Method;
+use serde_json::Value;
+use tempfile::TempDir;
+
+use crate::process::{Cluster, Node, eventually, metastore, refusal, report};
+
+/// Directory with an archive, and with the members that are restored from it.
+struct Store(TempDir);
+
+impl Store {
+    fn new() -> Self {
+        Self(TempDir::with_prefix("metastore-test-").expect("a temporary directory"))
+    }
+
+    fn dir(&self) -> PathBuf {
+        self.0.path().join("archive")
+    }
+
+    fn url(&self) -> String {
+        format!("file://{}", self.dir().display())
+    }
+
+    async fn cluster(&self, size: u64, options: &[(&str, &str)]) -> Cluster {
+        let url = self.url();
+        let backup = [("--backup-url", url.as_str()), ("--backup-max-lag", "200ms")];
+        let cluster = Cluster::start_with(size, &[&backup, options].concat()).await;
+        until_status(&cluster, "a base", |backup| backup["base_revision"].is_u64()).await;
+        cluster
+    }
+
+    /// Runs `metastore backup` with one of the harness's functions.
+    fn run<T>(&self, runner: fn(&[&str]) -> T, arguments: &[&str]) -> T {
+        runner(&[&["backup"], arguments, &["--backup-url", &self.url()]].concat())
+    }
+
+    fn spans(&self) -> Vec<Value> {
+        lines(&self.run(report, &["list", "-o", "json"]))
+    }
+
+    /// Waits until the newest span has a revision.
+    async fn until_revision(&self, revision: u64) {
+        let has_it = async || (self.spans().pop()?["last_revision"] == revision).then_some(());
+        eventually("the upload", has_it).await;
+    }
+
+    /// Restores a member with this ID, and starts it.
+    async fn restore(&self, id: u64, arguments: &[&str]) -> Node {
+        let mut node = Node::new(id, self.0.path());
+        let data = node.data();
+        let data_dir = data.parent().and_then(Path::to_str).expect("a directory");
+        let member =
+            ["--id", &id.to_string(), "--data-dir", data_dir, "--cluster", &node.peer_url()];
+        self.run(report, &[&["restore"], arguments, &member].concat());
+        node.set("--cluster", format!("{id}={}", node.peer_url()));
+        node.start().await;
+        node
+    }
+
+    /// Returns all objects whose path has this text, sorted.
+    fn objects(&self, part: &str) -> Vec<PathBuf> {
+        let mut found = vec![self.dir()];
+        while let Some(at) = found.iter().position(|path| path.is_dir()) {
+            let entries = fs::read_dir(found.swap_remove(at)).expect("a directory");
+            found.extend(entries.map(|entry| entry.expect("an entry").path()));
+        }
+        found.retain(|path| path.to_string_lossy().contains(part));
+        found.sort();
+        found
+    }
+}
+
+fn lines(text: &str) -> Vec<Value> {
+    text.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect()
+}
+
+async fn until_status(cluster: &Cluster, what: &str, condition: impl Fn(&Value) -> bool) {
+    eventually(what, async || {
+        let status = cluster.http(cluster.leader().await).try_status().await?;
+        condition(&status["backup"]).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_moment_comes_back_with_its_leases_and_users() {
+    let store = Store::new();
+    let mut cluster = store.cluster(3, &[]).await;
+    let url = cluster.http(1).url().to_owned();
+    report(&["role", "add", "auditor", "--endpoints", &url]);
+    let leased = cluster.http(1).expect(204, Method::PUT, "/app/leased?ttl=600", "x").await;
+    let lease = leased.number("x-metastore-lease").expect("a lease");
+    cluster.http(1).put("app/color", "blue").await;
+    let read = cluster.http(2).expect(200, Method::GET, "/app/color", "").await;
+    let time = read.headers["x-metastore-time"].to_str().expect("text");
+    // The next leader continues the span.
+    let leader = cluster.leader().await;
+    cluster.node_mut(leader).kill();
+    let successor = cluster.http(cluster.leader().await);
+    successor.expect(200, Method::DELETE, "/app/?prefix", "").await;
+    store.until_revision(4).await;
+    assert_eq!(store.spans().len(), 1);
+
+    let exact = store.restore(1, &["--to", time, "--bump-revision", "0"]).await;
+    let restored = exact.http().expect(200, Method::GET, "/app/color", "").await;
+    assert_eq!((restored.text(), restored.number("etag")), ("blue".to_owned(), Some(3)));
+    assert_eq!(restored.headers["x-metastore-time"], time);
+    exact.http().expect(200, Method::GET, &format!("/-/leases/{lease}"), "").await;
+    assert!(report(&["role", "list", "--endpoints", exact.http().url()]).contains("auditor"));
+
+    // By default, no client goes on from a revision that the former cluster has had.
+    let bumped = store.restore(2, &["--to", "3"]).await;
+    assert_eq!(bumped.http().get("app/color").await.as_deref(), Some("blue"));
+    bumped.http().expect(410, Method::GET, "/?watch&prefix&revision=5", "").await;
+    let written = bumped.http().expect(204, Method::PUT, "/key", "x").await;
+    assert_eq!(written.number("etag"), Some(1_000_000_005));
+
+    let file = store.0.path().join("app.jsonl");
+    fs::write(&file, store.run(report, &["export", "app/c", "--to", "3"])).expect("a file");
+    report(&["import", &file.to_string_lossy(), "--yes", "--endpoints", successor.url()]);
+    assert_eq!(successor.get("app/color").await.as_deref(), Some("blue"));
+    assert!(store.run(report, &["verify"]).contains("the hash equals"));
+    assert!(store.run(refusal, &["verify", "--to", "99"]).contains("no span"));
+    assert!(store.run(refusal, &["verify", "--to", "2099-01-01T00:00Z"]).contains("future"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_damaged_missing_or_foreign_object_is_named_and_leaves_no_store() {
+    let store = Store::new();
+    let mut cluster = store.cluster(1, &[]).await;
+    for revision in 2..5 {
+        cluster.http(1).put("key", "value").await;
+        store.until_revision(revision).await;
+    }
+    cluster.node_mut(1).kill();
+    let segment = store.objects("/log/").into_iter().nth_back(1).expect("a segment");
+    let chunk = store.objects("MANIFEST").pop().expect("a chunk");
+    let other = fs::read(store.objects("/hashes/").pop().expect("a hash")).expect("its content");
+    let data_dir = store.0.path().join("restored");
+    for object in [segment, chunk] {
+        let intact = fs::read(&object).expect("its content");
+        let mut flipped = intact.clone();
+        flipped[intact.len() / 2] ^= 1;
+        for (content, word) in
+            [(Some(&flipped), "damaged"), (Some(&other), "foreign"), (None, "missing")]
+        {
+            let changed =
+                content.map_or_else(|| fs::remove_file(&object), |it| fs::write(&object, it));
+            changed.expect("a change");
+            let message =
+                store.run(refusal, &["restore", "--data-dir", &data_dir.to_string_lossy()]);
+            let name = object.file_name().expect("a name").to_string_lossy();
+            assert!(message.contains(&*name) && message.contains(word), "{message}");
+            assert_eq!(fs::read_dir(&data_dir).map_or(0, Iterator::count), 0, "{word}");
+        }
+        fs::write(&object, intact).expect("a repair");
+    }
+    store.run(report, &["verify"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_encrypted_archive_needs_the_identity() {
+    let store = Store::new();
+    let [identity, stranger] = [(); 2].map(|()| age::pq::Identity::generate());
+    let recipient = identity.to_public().to_string();
+    let mut cluster = store.cluster(1, &[("--backup-recipient", &recipient)]).await;
+    cluster.http(1).put("secret-key", "secret-value").await;
+    store.until_revision(2).await;
+    let node = cluster.node_mut(1);
+    node.kill();
+    node.unset("--backup-recipient");
+    node.start().await;
+    until_status(&cluster, "a refusal", |it| it["problems"].to_string().contains("encrypted"))
+        .await;
+    for object in store.objects("") {
+        let content = fs::read(&object).expect("its content");
+        let content = String::from_utf8_lossy(&content);
+        assert!(
+            content.contains("age-encryption.org") && !content.contains("secret-"),
+            "{object:?}"
+        );
+    }
+    assert!(store.run(refusal, &["export"]).contains("--identity"));
+    let file = store.0.path().join("key").display().to_string();
+    fs::write(&file, stranger.to_string().expose_secret()).expect("a file");
+    assert!(store.run(refusal, &["export", "--identity", &file]).contains("does not open"));
+    let saved = format!("\u{feff}# a comment\r\n{} \r\n", identity.to_string().expose_secret());
+    fs::write(&file, saved).expect("a file");
+    assert!(store.run(report, &["export", "--identity", &file]).contains("secret-value"));
+
+    let secret = identity.to_string();
+    let mistaken = ["--backup-url", &store.url(), "--backup-recipient", secret.expose_secret()];
+    assert!(!refusal(&mistaken).to_uppercase().contains("AGE-SECRET"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restored_cluster_and_its_original_keep_their_histories_apart() {
+    let store = Store::new();
+    let original = store.cluster(1, &[]).await;
+    original.http(1).put("key", "common").await;
+    store.until_revision(2).await;
+    let mut restored = store.restore(1, &["--bump-revision", "0"]).await;
+    restored.kill();
+    restored.set("--backup-url", store.url());
+    restored.set("--backup-max-lag", "200ms");
+    restored.start().await;
+    original.http(1).put("key", "original").await;
+    restored.http().put("key", "restored").await;
+    let both = async || {
+        let spans = store.spans();
+        (spans.len() == 2 && spans.iter().all(|span| span["last_revision"] == 3)).then_some(spans)
+    };
+    let spans = eventually("two spans", both).await;
+    assert!(store.run(refusal, &["export"]).contains("--span"));
+    for (span, value) in spans.iter().zip(["original", "restored"]) {
+        for id in [span["span"].as_str().expect("an ID"), &span["cluster_id"].to_string()] {
+            assert_eq!(lines(&store.run(report, &["export", "--span", id]))[0]["value"], value);
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_store_that_is_away_is_reported_and_catches_up() {
+    let store = Store::new();
+    let cluster = store.cluster(1, &[("--snapshot-count", "10")]).await;
+    let aside = store.0.path().join("aside");
+    fs::rename(store.dir(), &aside).expect("a move");
+    fs::write(store.dir(), "no directory").expect("a file in its place");
+    for number in 0..100 {
+        cluster.http(1).put("key", &number.to_string()).await;
+    }
+    let is_reported = |it: &Value| it["problems"][0].is_string() && it["lag_seconds"] != 0;
+    until_status(&cluster, "a problem", is_reported).await;
+    let metrics = cluster.http(1).expect(200, Method::GET, "/-/metrics", "").await.text();
+    assert!(metrics.contains("\nmetastore_backup_problems 1"), "{metrics}");
+    fs::remove_file(store.dir()).and_then(|()| fs::rename(aside, store.dir())).expect("a move");
+    store.until_revision(101).await;
+    assert_eq!(store.spans().len(), 1, "the log was not kept for the back-up");
+    until_status(&cluster, "no problem", |it| it["problems"][0].is_null()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_gap_begins_a_new_span_and_old_ones_are_deleted() {
+    let store = Store::new();
+    let mut cluster = store.cluster(1, &[("--snapshot-count", "10")]).await;
+    let stranger = store.objects("/log/")[0].with_file_name("notes.txt");
+    fs::write(&stranger, "not of metastore").expect("a file");
+    let node = cluster.node_mut(1);
+    node.kill();
+    node.unset("--backup-url");
+    node.start().await;
+    let first_index = node.http().status("first_index").await;
+    let last_archived = node.http().status("applied_index").await;
+    eventually("a truncated log", async || {
+        node.http().put("key", "unsaved").await;
+        (node.http().status("first_index").await > first_index.max(last_archived)).then_some(())
+    })
+    .await;
+    node.kill();
+    node.set("--backup-url", store.url());
+    node.start().await;
+    until_status(&cluster, "a gap", |it| it["gaps"] == 1 && it["base_revision"].is_u64()).await;
+    assert_eq!(store.spans().len(), 2);
+    assert!(!store.run(metastore, &["verify", "--to", "2"]).status.success());
+
+    let node = cluster.node_mut(1);
+    node.kill();
+    node.set("--backup-keep", "1s");
+    node.start().await;
+    let old = stranger.ancestors().nth(2).expect("a span").to_string_lossy();
+    eventually("the pruning", async || (store.spans().len() == 1).then_some(())).await;
+    let is_empty = async || {
+        let left = fs::read_dir(stranger.parent()?).ok()?.count();
+        (left == 1 && !Path::new(&*old).join("files").exists()).then_some(())
+    };
+    eventually("nothing but the stranger's file", is_empty).await;
+    assert!(store.run(report, &["export"]).contains("unsaved"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_notices_lost_objects_and_uploads_a_new_base() {
+    let store = Store::new();
+    // The first base does not wait for the next upload of the log.
+    let mut cluster = store.cluster(1, &[("--backup-max-lag", "1h")]).await;
+    cluster.node_mut(1).set("--backup-max-lag", "200ms");
+    cluster.node_mut(1).kill();
+    cluster.start_all().await;
+    for revision in 2..5 {
+        cluster.http(1).put("key", &revision.to_string()).await;
+        store.until_revision(revision).await;
+    }
+    cluster.node_mut(1).kill();
+    fs::remove_file(store.objects("/log/").iter().nth_back(1).expect("a segment")).expect("a loss");
+    cluster.node_mut(1).set("--backup-keep", "2s");
+    cluster.start_all().await;
+    until_status(&cluster, "a new base", |it| it["gaps"] == 1 && it["base_revision"] == 4).await;
+    store.run(report, &["verify"]);
+
+    fs::rename(store.dir(), store.0.path().join("lost")).expect("a loss");
+    until_status(&cluster, "another gap", |it| it["gaps"] == 2).await;
+    let is_whole = async || store.run(metastore, &["verify"]).status.success().then_some(());
+    eventually("a whole back-up", is_whole).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_standby_without_a_copy_offers_no_empty_back_up() {
+    let store = Store::new();
+    let mut source = Cluster::new(1);
+    let mut standby = Cluster::new(1);
+    standby.node_mut(1).set("--backup-url", store.url());
+    standby.node_mut(1).set("--follow", source.http(1).url());
+    standby.spawn_all();
+    standby.node(1).wait_log("once its first copy is complete").await;
+    assert!(!store.dir().exists());
+    source.start_all().await;
+    until_status(&standby, "a base", |backup| backup["base_revision"].is_u64()).await;
+}
