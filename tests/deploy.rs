@@ -11,7 +11,10 @@ use std::{
 use clap::{Command, CommandFactory as _};
 use metastore::{
     cli::Cli,
-    metrics::{CertificateExpiry, DatabaseSample, Metrics, NodeStatus, ReplicationStatus, Sample},
+    metrics::{
+        BackupStatus, CertificateExpiry, DatabaseSample, Metrics, NodeStatus, ReplicationStatus,
+        Sample,
+    },
     proto::{Replication, StandbyStatus},
 };
 use saphyr_parser::Parser;
@@ -70,8 +73,13 @@ fn series() -> BTreeSet<String> {
     let state = Replication { following: Some(Default::default()), ..Replication::default() };
     let lag = Some(Default::default());
     let standby = StandbyStatus { replication: Some(state), lag, ..StandbyStatus::default() };
+    let backup = BackupStatus { progress: Some(Default::default()), ..BackupStatus::default() };
     let sample = Sample {
-        node: NodeStatus { replication: Some(ReplicationStatus(standby)), ..NodeStatus::default() },
+        node: NodeStatus {
+            replication: Some(ReplicationStatus(standby)),
+            backup: Some(backup),
+            ..NodeStatus::default()
+        },
         databases: vec![database],
         peers: vec![(2, Default::default())],
         store_bytes: Some(1),

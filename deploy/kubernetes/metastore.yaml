@@ -42,6 +42,8 @@ data:
     2=http://metastore-2.metastore-peers:12379,
     3=http://metastore-3.metastore-peers:12379,
   METASTORE_AUTO_REPLACE: "true"
+  # A continuous back-up, as in docs/backup.md:
+  # METASTORE_BACKUP_URL: s3://bucket/prefix
   METASTORE_AUTO_COMPACTION_RETENTION: "1h"
   METASTORE_QUOTA_BACKEND_BYTES: "8GiB"
 ---
@@ -132,6 +134,8 @@ spec:
             capabilities: {drop: [ALL]}
           envFrom:
             - configMapRef: {name: metastore}
+            # Credentials for METASTORE_BACKUP_URL, such as AWS_ACCESS_KEY_ID.
+            - secretRef: {name: metastore-backup-store, optional: true}
           env:
             - name: POD_NAME
               valueFrom:

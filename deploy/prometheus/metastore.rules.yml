@@ -221,6 +221,7 @@ groups:
         expr: |
           time() - max by (job) (max_over_time(metastore_snapshot_fetched_timestamp_seconds[1d]))
             > 24 * 3600
+          unless max by (job) (metastore_backup_enabled) == 1
         for: 2h
         labels: {severity: warning}
         annotations:
@@ -321,3 +322,29 @@ groups:
             The source may refuse all writes meanwhile. Finish with `metastore promote`, or run
             `metastore promote --abort`.
           runbook: docs/move-from-etcd.md#promote
+
+  - name: metastore-backup
+    rules:
+      - alert: MetastoreBackupBehind
+        expr: |
+          max by (job) (metastore_backup_lag_seconds) > 60
+          or max by (job) (metastore_backup_problems) > 0
+          or (max by (job) (metastore_backup_enabled) == 1
+            unless count by (job) (metastore_backup_lag_seconds))
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The continuous back-up of {{ $labels.job }} is held up
+          description: >-
+            A restore may lack the latest writes. The leader's log and status name the problem. Every
+            member needs --backup-url.
+          runbook: docs/backup.md#watch-it
+
+      - alert: MetastoreBackupGap
+        expr: sum by (job) (increase(metastore_backup_gaps_total[1d])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: The continuous back-up of {{ $labels.job }} has a gap
+          description: >-
+            The moments in it cannot be restored. `metastore backup list` shows the spans.
+          runbook: docs/backup.md#watch-it

@@ -384,3 +384,26 @@ tests:
           - {labels: '{alertname="MetastoreStandbyBehind",job="metastore-b"}', value: 1}
           - {labels: '{alertname="MetastoreStandbyDiffers",job="metastore-c"}', value: 1}
           - {labels: '{alertname="MetastorePromotionStuck",job="metastore-d"}', value: 1}
+
+  - name: the alerts of a back-up fire for a lag, a leader without one and a gap
+    interval: 1m
+    input_series:
+      - series: metastore_backup_enabled{job="metastore-a",instance="1"}
+        values: 1x200
+      - series: metastore_backup_lag_seconds{job="metastore-a",instance="1"}
+        values: 2x200
+      - series: metastore_snapshot_fetched_timestamp_seconds{job="metastore-a",instance="1"}
+        values: -100000x200
+      - series: metastore_backup_lag_seconds{job="metastore-b",instance="2"}
+        values: 0+60x200
+      - series: metastore_backup_enabled{job="metastore-c",instance="3"}
+        values: 1x200
+      - series: metastore_backup_gaps_total{job="metastore-d",instance="4"}
+        values: 0x5 1x195
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 3h
+        exp_samples:
+          - {labels: '{alertname="MetastoreBackupBehind",job="metastore-b"}', value: 1}
+          - {labels: '{alertname="MetastoreBackupBehind",job="metastore-c"}', value: 1}
+          - {labels: '{alertname="MetastoreBackupGap",job="metastore-d"}', value: 1}

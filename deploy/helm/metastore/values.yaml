@@ -24,6 +24,10 @@ oneMemberPerNode: true
 options:
   METASTORE_QUOTA_BACKEND_BYTES: 8GiB
   METASTORE_AUTO_COMPACTION_RETENTION: 1h
+  # A continuous back-up (docs/backup.md). The secret <release>-backup-store has the store's variables.
+  # METASTORE_BACKUP_URL: s3://bucket/prefix
+  # METASTORE_BACKUP_KEEP: 14d
+  # METASTORE_BACKUP_RECIPIENT: age1...
 
 tls:
   # Secret with tls.crt, tls.key and ca.crt. With it, both ports speak TLS and need a certificate.

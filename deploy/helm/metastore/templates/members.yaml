@@ -12,6 +12,8 @@ data:
     {{ $ordinal }}={{ include "metastore.peerUrl" (list $ (printf "%s-%d" $name $ordinal)) }},
     {{- end }}
   METASTORE_AUTO_REPLACE: "true"
+  # A continuous back-up, as in docs/backup.md:
+  # METASTORE_BACKUP_URL: s3://bucket/prefix
   {{- range $variable, $value := .Values.options }}
   {{ $variable }}: {{ quote $value }}
   {{- end }}
@@ -80,6 +82,8 @@ spec:
           {{- include "metastore.containerSettings" . | nindent 10 }}
           envFrom:
             - configMapRef: {name: {{ $name }}}
+            # Credentials for METASTORE_BACKUP_URL, such as AWS_ACCESS_KEY_ID.
+            - secretRef: {name: {{ $name }}-backup-store, optional: true}
           env:
             - name: POD_NAME
               valueFrom:
