@@ -17,6 +17,7 @@ MINUTES ?= $(if $(filter scale,$(MAKECMDGOALS)),30,1)
 SIZE ?= 30GB
 CUTS ?= 10
 ROUNDS ?= 20
+RESTORES ?= 100
 UPGRADES ?= 3
 DRAWS ?= 300
 INPUTS ?= 100000
@@ -58,7 +59,7 @@ export PROTOC ?= /opt/homebrew/opt/protobuf@21/bin/protoc
 endif
 endif
 
-.PHONY: help run cluster build release test suites clients statements corners kubernetes manifests products migrate verify lint audit fix sim lifecycle mutants bench scale chaos powercut diskfaults upgrade fixtures abuse fuzz clean deps
+.PHONY: help run cluster build release test suites clients statements corners kubernetes manifests products migrate verify lint audit fix sim lifecycle mutants bench scale chaos powercut backup diskfaults upgrade fixtures abuse fuzz clean deps
 
 help: ## list all targets
 	@grep -E '^[a-z]+:.*##' Makefile | sed 's/:.*## /	/' | expand -t 10
@@ -162,6 +163,10 @@ chaos: build ## kill, pause, wipe, damage and partition members under load for M
 powercut: build ## cut the power of members' disks under load, CUTS=n times (needs root; SEED=x)
 	@scripts/deps.sh proof
 	"$(PROOF)" powercut --cuts $(CUTS) $(if $(SEED),--seed $(SEED))
+
+backup: build clients ## restore RESTORES=n random moments from S3, after faults of members and store (needs root; SEED=x)
+	@scripts/deps.sh proof
+	"$(PROOF)" backup --restores $(RESTORES) --weed "$(CLIENTS)/seaweedfs/bin/weed" $(if $(SEED),--seed $(SEED))
 
 diskfaults: build ## inject disk faults: full, failing and slow disks, flipped bits; ROUNDS=n (SEED=x)
 	"$(PROOF)" diskfaults --rounds $(ROUNDS) $(if $(SEED),--seed $(SEED))

@@ -13,13 +13,14 @@
 //! | [`finish`] | checks at the end of a load |
 //! | [`faults`] | fault injection for networks, disks and power |
 //! | [`mod@drive`] | runs a job until its end or a signal, optionally in a network namespace |
-//! | [`chaos`], [`powercut`], [`diskfaults`], [`upgrade`], [`abuse`] | the job of each command |
+//! | [`chaos`], [`powercut`], [`diskfaults`], [`upgrade`], [`abuse`], [`backup`] | the job of each command |
 //!
 //! A job that cannot run on this machine (no permission to create network namespaces, no loop
 //! devices) reports the reason and ends as *not run*, with an exit code other than those for passed
 //! and failed.
 
 pub mod abuse;
+pub mod backup;
 pub mod chaos;
 pub mod diskfaults;
 pub mod drive;

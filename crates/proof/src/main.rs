@@ -4,7 +4,7 @@ use std::{path::PathBuf, process::ExitCode};
 
 use clap::{Parser, Subcommand};
 use metastore_proof::{
-    Figures, Result, abuse, chaos, diskfaults, powercut, process::find_binary, upgrade,
+    Figures, Result, abuse, backup, chaos, diskfaults, powercut, process::find_binary, upgrade,
 };
 
 /// Injects faults into real metastore processes and checks their guarantees.
@@ -23,6 +23,8 @@ struct Cli {
 enum Job {
     /// Overload a cluster with abusive clients, beside a well-behaved one.
     Abuse(abuse::Options),
+    /// Restore random moments from the back-up of a cluster under faults.
+    Backup(backup::Options),
     /// Kill, pause and partition the members of a cluster under load.
     Chaos(chaos::Options),
     /// Inject disk faults into members: every kind except power cuts.
@@ -37,6 +39,7 @@ fn run(cli: Cli) -> Result<Figures> {
     let binary = find_binary(cli.metastore.as_deref())?;
     match cli.job {
         Job::Abuse(options) => abuse::run(&binary, &options),
+        Job::Backup(options) => backup::run(&binary, &options),
         Job::Chaos(options) => chaos::run(&binary, &options),
         Job::Diskfaults(options) => diskfaults::run(&binary, &options),
         Job::Powercut(options) => powercut::run(&binary, &options),
