@@ -72,6 +72,32 @@ const LEAST_MUTANTS: usize = 40;
 /// Environment variable with the names of the mutants to test instead of all, separated by commas.
 const ONLY: &str = "MUTANTS";
 
+/// Mutants that show only with a message at one exact moment, for which the simulator needs thousands
+/// of seeds.
+const NEED_EXACT_MOMENT: &[Mutant] = &[
+    Mutant::LeaveBeforeOthersKnow,
+    Mutant::TellOfOwnRemoval,
+    Mutant::PromoteTooEarly,
+    Mutant::ChangeWithoutQuorum,
+    Mutant::TwoChangesAtOnce,
+    Mutant::CampaignWhileRestoring,
+    Mutant::BelieveMalformed,
+    Mutant::TrustReplacedWrite,
+    Mutant::AgreeWithoutEvidence,
+    Mutant::KeepRefusalForEver,
+    Mutant::GrantToEveryRival,
+    Mutant::HandOverInCircles,
+    Mutant::PreferWithoutBackoff,
+    Mutant::LeadDespiteStall,
+    Mutant::LeadDespiteApplyStall,
+    Mutant::AskOneSuccessor,
+    Mutant::LeadDespiteCorruption,
+    Mutant::ForgetWhatWasHeard,
+    Mutant::ProposeUnknown,
+    Mutant::RenewPastRevocation,
+    Mutant::NoFlowControl,
+];
+
 /// Test that a process runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Check {
@@ -164,29 +190,7 @@ impl Check {
             | Mutant::ExpireOfFormerLeader
             | Mutant::CheckpointTakesBackRenewal
             | Mutant::IgnoreNoSpace => Self::MachineScripts,
-            // These show only with a message at one exact moment, for which the simulator needs
-            // thousands of seeds.
-            Mutant::LeaveBeforeOthersKnow
-            | Mutant::TellOfOwnRemoval
-            | Mutant::PromoteTooEarly
-            | Mutant::ChangeWithoutQuorum
-            | Mutant::TwoChangesAtOnce
-            | Mutant::CampaignWhileRestoring
-            | Mutant::BelieveMalformed
-            | Mutant::TrustReplacedWrite
-            | Mutant::AgreeWithoutEvidence
-            | Mutant::KeepRefusalForEver
-            | Mutant::GrantToEveryRival
-            | Mutant::HandOverInCircles
-            | Mutant::PreferWithoutBackoff
-            | Mutant::LeadDespiteStall
-            | Mutant::LeadDespiteApplyStall
-            | Mutant::AskOneSuccessor
-            | Mutant::LeadDespiteCorruption
-            | Mutant::ForgetWhatWasHeard
-            | Mutant::ProposeUnknown
-            | Mutant::RenewPastRevocation
-            | Mutant::NoFlowControl => Self::ReplicaScripts,
+            _ if NEED_EXACT_MOMENT.contains(&mutant) => Self::ReplicaScripts,
             Mutant::ServeBesideRival
             | Mutant::YieldWithoutQuorum
             | Mutant::ObeyRivalsRemoval

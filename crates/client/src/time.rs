@@ -116,7 +116,7 @@ fn parse_date(
     let civil = pieces.date().to_datetime(pieces.time().unwrap_or_default());
     let zone = match (pieces.to_numeric_offset(), name, pieces.time_zone_annotation()) {
         (_, Some(name), _) if ["am", "pm"].contains(&&*name.to_ascii_lowercase()) => {
-            return Err("write the hours from 0 to 23".into());
+            return Err("write 24 hours, without am or pm".into());
         }
         // An offset is exact, also beside a name, which `date` and Go print with it.
         (Some(offset), ..) => TimeZone::fixed(offset),
