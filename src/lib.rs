@@ -179,6 +179,7 @@ pub mod node;
 pub mod playground;
 mod progress;
 pub mod run;
+mod scratch;
 pub mod snapshot;
 pub mod storage;
 pub mod transport;

@@ -22,6 +22,7 @@ const LAYERS: &[&[&str]] = &[
         "version",
         "processor",
         "progress",
+        "scratch",
     ],
     &["storage", "net"],
     &["machine", "raftlog"],

@@ -1,13 +1,12 @@
 //! Commands for the archive of a continuous back-up: list it, and restore, verify or export a moment.
 //! They read only the object store, and need no cluster.
 
-mod interruption;
 mod list;
 mod rebuild;
 
 use std::{
     collections::BTreeMap,
-    env, fs,
+    fs,
     path::{Path, PathBuf},
 };
 
@@ -22,11 +21,12 @@ use tokio::runtime::{self, Runtime};
 use crate::{
     archive::{Archive, Replayed, Span},
     bucket::{Access, Bucket},
-    config::{BackupUrl, check_path},
+    config::BackupUrl,
     error::{Fatal, Trouble},
     machine::{PairRef, StateMachine},
     node::{self, NewMember},
     proto::{etcdserverpb::RangeRequest, prefix_range},
+    scratch,
     storage::rocks::RocksEngine,
 };
 use rebuild::{Purpose, Rebuild};
@@ -180,14 +180,7 @@ fn rehearse(
     temp_dir: Option<PathBuf>,
     examine: impl FnOnce(&StateMachine<RocksEngine>) -> Result<(), Fatal>,
 ) -> Result<Replayed, Fatal> {
-    let parent = temp_dir.unwrap_or_else(env::temp_dir);
-    check_path("--temp-dir", &parent)?;
-    let dir = tempfile::Builder::new().prefix("metastore-backup-").tempdir_in(&parent);
-    let dir = dir.map_err(|cause| {
-        let what = format!("cannot create a directory in {}: {cause}", parent.display());
-        Fatal::new(what, "name another with --temp-dir")
-    })?;
-    interruption::delete_at_signal(dir.path())?;
+    let dir = scratch::directory("metastore-backup-", temp_dir)?;
     let fill = |engine: &RocksEngine, base| {
         let mut machine = StateMachine::open(engine.clone())?;
         let replayed = rebuild.replay(base, &mut machine)?;

@@ -1,16 +1,16 @@
 //! Rehearses a restore in a temporary directory.
 
-use std::{env, path::PathBuf};
+use std::path::PathBuf;
 
 use serde_json::json;
 
 use super::{Report, check_file, contents, import, restore::check_hash};
 use crate::{
-    config::check_path,
     error::Fatal,
     machine::{Imported, Revisions, StateMachine},
     node,
     proto::etcdserverpb::RangeRequest,
+    scratch,
     storage::rocks::RocksEngine,
 };
 
@@ -32,13 +32,7 @@ impl Verify {
     /// Fails if a restore would fail, or if the copy differs from the file.
     pub fn run(self) -> Result<Report, Fatal> {
         check_file(&self.file)?;
-        let parent = self.temp_dir.unwrap_or_else(env::temp_dir);
-        check_path("--temp-dir", &parent)?;
-        let dir = tempfile::Builder::new().prefix("metastore-verify-").tempdir_in(&parent);
-        let dir = dir.map_err(|cause| {
-            let what = format!("cannot create a directory in {}: {cause}", parent.display());
-            Fatal::new(what, "name another with --temp-dir")
-        })?;
+        let dir = scratch::directory("metastore-verify-", self.temp_dir)?;
         if !self.skip_hash_check {
             check_hash(&self.file)?;
         }

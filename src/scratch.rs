@@ -1,25 +1,38 @@
-//! Deletes a temporary copy of the data when the command is interrupted.
+//! Temporary directory for a copy of the data, which is also deleted when the command is interrupted.
 
 use std::{
-    fs,
+    env, fs,
     io::{self, Write as _},
-    path::Path,
+    path::{Path, PathBuf},
     process, thread,
 };
 
+use tempfile::TempDir;
 use tokio::{
     runtime,
     signal::unix::{SignalKind, signal},
 };
 
-use crate::error::Fatal;
+use crate::{config::check_path, error::Fatal};
 
 /// Number of attempts to delete the directory, in which other threads may still create files.
 const MAX_TRIES: usize = 10;
 
+/// Creates a directory below `--temp-dir`, or else below the system's directory for temporary files.
+pub(crate) fn directory(prefix: &str, temp_dir: Option<PathBuf>) -> Result<TempDir, Fatal> {
+    let parent = temp_dir.unwrap_or_else(env::temp_dir);
+    check_path("--temp-dir", &parent)?;
+    let dir = tempfile::Builder::new().prefix(prefix).tempdir_in(&parent).map_err(|cause| {
+        let what = format!("cannot create a directory in {}: {cause}", parent.display());
+        Fatal::new(what, "name another with --temp-dir")
+    })?;
+    delete_at_signal(dir.path())?;
+    Ok(dir)
+}
+
 /// Makes SIGINT and SIGTERM delete a directory, and end the process with exit code 1. It may
 /// hold all keys, decrypted. A thread waits for them, because hashing and printing do not yield.
-pub(super) fn delete_at_signal(dir: &Path) -> Result<(), Fatal> {
+fn delete_at_signal(dir: &Path) -> Result<(), Fatal> {
     let dir = dir.to_owned();
     let start = || {
         let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
