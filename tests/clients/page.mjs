@@ -140,7 +140,8 @@ async function editsAfterShowingTheDifference() {
   assert.equal(await get("config/database"), config(10));
   await confirm("Save");
   assert.equal(await get("config/database"), config(20));
-  await see("#detail li", "version 1");
+  await see("#detail li", /version 1, \d+:\d\d:\d\d/);
+  await see("#detail dl", /Changed\d+:\d\d:\d\d/);
   await look("keys");
 }
 
@@ -379,12 +380,16 @@ async function signsInAndShowsPermissions() {
   await visit("keys/jobs/2");
   await edit("by ada");
   await confirm("Save");
+  await see("#detail dl", / by ada/);
   await click("ada");
   await see("#dialog li", "May read and write keys that begin with jobs/");
   assert.deepEqual(await context.storageState(), { cookies: [], origins: [] });
   await click("Sign out");
   await signIn("secret");
   await see("#detail pre", "by ada");
+  await put("jobs/2", "by root");
+  await click("Refresh");
+  await see("#detail li", /version 2, .* by ada/);
 }
 
 async function resumesAfterSigningInAgain() {

@@ -3,15 +3,23 @@
 
 use std::{
     fs,
+    io::Read as _,
     path::{Path, PathBuf},
+    process::Stdio,
 };
 
 use age::secrecy::ExposeSecret as _;
+use metastore_harness::clean_command;
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
+use rand::{RngExt as _, distr::Alphanumeric};
 use reqwest::Method;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::process::{Cluster, Node, eventually, metastore, refusal, report};
+use crate::process::{Cluster, Node, eventually, json_lines, metastore, refusal, report};
 
 /// Directory with an archive, and with the members that are restored from it.
 struct Store(TempDir);
@@ -43,7 +51,7 @@ impl Store {
     }
 
     fn spans(&self) -> Vec<Value> {
-        lines(&self.run(report, &["list", "-o", "json"]))
+        json_lines(&self.run(report, &["list", "-o", "json"]))
     }
 
     /// Waits until the newest span has a revision.
@@ -78,16 +86,17 @@ impl Store {
     }
 }
 
-fn lines(text: &str) -> Vec<Value> {
-    text.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect()
-}
-
 async fn until_status(cluster: &Cluster, what: &str, condition: impl Fn(&Value) -> bool) {
     eventually(what, async || {
         let status = cluster.http(cluster.leader().await).try_status().await?;
         condition(&status["backup"]).then_some(())
     })
     .await;
+}
+
+/// Returns a megabyte that neither the log nor the database can compress much.
+fn large_value() -> String {
+    rand::rng().sample_iter(Alphanumeric).take(1_000_000).map(char::from).collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -222,7 +231,10 @@ async fn a_restored_cluster_and_its_original_keep_their_histories_apart() {
     assert!(store.run(refusal, &["export"]).contains("--span"));
     for (span, value) in spans.iter().zip(["original", "restored"]) {
         for id in [span["span"].as_str().expect("an ID"), &span["cluster_id"].to_string()] {
-            assert_eq!(lines(&store.run(report, &["export", "--span", id]))[0]["value"], value);
+            assert_eq!(
+                json_lines(&store.run(report, &["export", "--span", id]))[0]["value"],
+                value
+            );
         }
     }
 }
@@ -322,4 +334,102 @@ async fn a_standby_without_a_copy_offers_no_empty_back_up() {
     assert!(!store.dir().exists());
     source.start_all().await;
     until_status(&standby, "a base", |backup| backup["base_revision"].is_u64()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[allow(deprecated, reason = "most people have no other key")]
+async fn each_of_several_x25519_identities_opens_the_archive() {
+    let store = Store::new();
+    let identities = [(); 2].map(|()| age::x25519::Identity::generate());
+    let [first, second] = identities.each_ref().map(|identity| identity.to_public().to_string());
+    let recipients = format!("{first}, {}", second.to_uppercase());
+    let cluster = store.cluster(1, &[("--backup-recipient", &recipients)]).await;
+    cluster.http(1).put("key", "secret-value").await;
+    store.until_revision(2).await;
+    assert!(store.run(refusal, &["export"]).contains("--identity"));
+    let file = store.0.path().join("key").display().to_string();
+    for identity in identities {
+        fs::write(&file, identity.to_string().expose_secret()).expect("a file");
+        assert!(store.run(report, &["export", "--identity", &file]).contains("secret-value"));
+    }
+}
+
+#[test]
+fn months_to_keep_are_not_taken_for_minutes() {
+    // The lag is refused later, so no member starts even if the months are accepted.
+    let url = Store::new().url();
+    let options = ["--backup-url", &url, "--backup-keep", "6M", "--backup-max-lag", "0s"];
+    let message = String::from_utf8(metastore(&options).stderr).expect("UTF-8");
+    assert!(message.contains("write months as days"), "{message}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_base_reuses_the_files_of_one_that_is_then_deleted() {
+    let store = Store::new();
+    let cluster = store.cluster(1, &[("--backup-keep", "2s")]).await;
+    let large_chunks = || {
+        let chunks = store.objects("/files/").into_iter();
+        chunks.filter(|it| it.metadata().is_ok_and(|it| it.len() > 500_000)).collect::<Vec<_>>()
+    };
+    let value = large_value();
+    cluster.http(1).put("large", &value).await;
+    until_status(&cluster, "a base with the value", |it| it["base_revision"] == 2).await;
+    let uploaded = large_chunks();
+    assert_eq!(uploaded.len(), 1);
+
+    cluster.http(1).put("small", "x").await;
+    until_status(&cluster, "the next base", |it| it["base_revision"] == 3).await;
+    eventually("the pruning", async || (store.objects("/bases/").len() == 1).then_some(())).await;
+    assert_eq!(large_chunks(), uploaded);
+    assert!(store.run(report, &["verify"]).contains("the hash equals"));
+    assert!(store.run(report, &["export", "large"]).contains(&value));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_store_that_stays_away_costs_a_gap_and_not_the_disk() {
+    let store = Store::new();
+    let cluster = store.cluster(1, &[("--snapshot-count", "10")]).await;
+    let member = cluster.http(1);
+    let aside = store.0.path().join("aside");
+    fs::rename(store.dir(), &aside).expect("a move");
+    fs::write(store.dir(), "no directory").expect("a file in its place");
+    let last_archived = member.status("applied_index").await;
+    let megabyte = large_value();
+    let mut written = 0;
+    while member.status("first_index").await <= last_archived + 1 {
+        assert!(written < 600, "the log grows without a limit");
+        member.put("key", &megabyte).await;
+        written += 1;
+    }
+    assert!(written >= 250, "the log was given up after {written} MB");
+
+    member.put("key", "after the gap").await;
+    member.expect(204, Method::POST, "/-/compact", r#"{"at":"now"}"#).await;
+    fs::remove_file(store.dir()).and_then(|()| fs::rename(aside, store.dir())).expect("a move");
+    let is_whole = |it: &Value| it["gaps"] == 1 && it["base_revision"] == written + 2;
+    until_status(&cluster, "a new base", is_whole).await;
+    assert_eq!(store.spans().len(), 2);
+    assert!(store.run(report, &["export"]).contains("after the gap"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_interrupted_export_deletes_its_copy_of_the_data() {
+    let store = Store::new();
+    let cluster = store.cluster(1, &[]).await;
+    cluster.http(1).put("large", &large_value()).await;
+    store.until_revision(2).await;
+    let temp_dir = store.0.path().join("temp");
+    fs::create_dir(&temp_dir).expect("a directory");
+    let copies = || fs::read_dir(&temp_dir).expect("a directory").count();
+    for signal in [Signal::SIGINT, Signal::SIGTERM] {
+        let mut command = clean_command(env!("CARGO_BIN_EXE_metastore"));
+        command.args(["backup", "export", "--backup-url", &store.url(), "--temp-dir"]);
+        let mut export = command.arg(&temp_dir).stdout(Stdio::piped()).spawn().expect("a start");
+        // The rest of the value does not fit the pipe, so the export cannot end by itself.
+        export.stdout.as_mut().expect("a pipe").read_exact(&mut [0]).expect("a first byte");
+        assert_eq!(copies(), 1);
+        kill(Pid::from_raw(export.id().cast_signed()), signal).expect("a signal");
+        assert_eq!(export.wait().expect("an end").code(), Some(1));
+        assert_eq!(copies(), 0);
+    }
 }

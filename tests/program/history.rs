@@ -4,9 +4,8 @@ use std::time::{Duration, SystemTime};
 
 use metastore_client::time::{self, Time};
 use reqwest::Method;
-use serde_json::Value;
 
-use crate::process::{Cluster, eventually, metastore, report};
+use crate::process::{Cluster, eventually, json_lines, metastore, report};
 
 /// Returns the time of a key's last change at a member, and waits until the clock has passed it.
 async fn changed_at(cluster: &Cluster, id: u64, key: &str) -> String {
@@ -15,10 +14,6 @@ async fn changed_at(cluster: &Cluster, id: u64, key: &str) -> String {
     let time_ms = Time::parse_remote(&text).expect("a time").resolve(0);
     eventually("a later time", async || (time::now_ms() > time_ms + 1).then_some(())).await;
     text
-}
-
-fn lines(text: &str) -> Vec<Value> {
-    text.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -62,8 +57,9 @@ async fn a_time_stands_wherever_a_revision_does() {
     assert_eq!(run(&["get", "app/color", "--at", &blue]), "blue");
     assert!(run(&["diff", "app/", "--from", &blue, "--to", &red]).ends_with("-blue\n+red\n"));
     assert!(run(&["log", "-p", "-n", "1"]).ends_with("-blue\n+red\n"));
-    assert_eq!(lines(&run(&["log", "--since", &red, "-o", "json"])).len(), 1);
-    let watched = lines(&run(&["watch", "app/color", "--since", &red, "-n", "1", "-o", "json"]));
+    assert_eq!(json_lines(&run(&["log", "--since", &red, "-o", "json"])).len(), 1);
+    let watched =
+        json_lines(&run(&["watch", "app/color", "--since", &red, "-n", "1", "-o", "json"]));
     assert_eq!((&watched[0]["value"], &watched[0]["time"]), (&"red".into(), &red.as_str().into()));
     run(&["revert", "app/", "--to", &blue, "--yes"]);
     assert_eq!(member.get("app/color").await.as_deref(), Some("blue"));
@@ -99,12 +95,15 @@ async fn a_change_names_its_user_or_the_expiry_to_those_who_may_read_it() {
         report(&[&["put", key, "x"], &login("root")[..]].concat());
     }
 
-    let logged = lines(&as_ada(&["log", "app/", "-o", "json"]));
+    let logged = json_lines(&as_ada(&["log", "app/", "-o", "json"]));
     let authors = logged.iter().map(|it| it["user"].as_str().or(it["cause"].as_str()));
     let expected = [Some("root"), Some("Ada L\u{1b}"), Some("expiry"), None];
     assert_eq!(authors.collect::<Vec<_>>(), expected);
     assert!(logged.is_sorted_by(|new, old| new["time"].as_str() >= old["time"].as_str()));
-    assert_eq!(lines(&as_ada(&["log", "app/", "--by", "root", "-o", "json"]))[..], logged[..1]);
+    assert_eq!(
+        json_lines(&as_ada(&["log", "app/", "--by", "root", "-o", "json"]))[..],
+        logged[..1]
+    );
     assert!(as_ada(&["ls", "app/", "-l"]).contains(r" Ada\x20L\u001b app/color"));
     assert!(!metastore(&[&["log", "secret"], &login("Ada L\u{1b}")[..]].concat()).status.success());
 

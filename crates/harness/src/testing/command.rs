@@ -21,6 +21,14 @@ pub fn report(arguments: &[&str]) -> String {
     String::from_utf8(output.stdout).expect("UTF-8")
 }
 
+/// Parses output with one JSON value in each line.
+///
+/// # Panics
+/// When a line is no JSON.
+pub fn json_lines(text: &str) -> Vec<serde_json::Value> {
+    text.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect()
+}
+
 /// Runs a command that must fail. Returns its one-line error message.
 ///
 /// # Panics

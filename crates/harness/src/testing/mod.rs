@@ -12,7 +12,7 @@ use std::{io, path::PathBuf, time::Duration};
 use crate::POLL;
 pub use crate::{DEADLINE, Reply};
 pub use cluster::Cluster;
-pub use command::{metastore, refusal, report};
+pub use command::{json_lines, metastore, refusal, report};
 pub use endpoint::Endpoint;
 pub use node::Node;
 pub use skipped::skipped;
