@@ -147,13 +147,13 @@ pub fn choose(spans: &[Span], target: Target) -> Result<&Span, Unreachable> {
     let ranges: Vec<_> = spans.iter().filter_map(|span| Some((span, span.range()?))).collect();
     let (newest, (begin, end)) =
         *ranges.iter().max_by_key(|(_, (_, last))| last.time_ms).ok_or(Unreachable::Empty)?;
-    if ranges.iter().any(|(span, _)| span.cluster != newest.cluster) {
+    // A cluster without a base counts too: it may be the one that is meant.
+    if spans.iter().any(|span| span.cluster != newest.cluster) {
         return Err(Unreachable::Ambiguous);
     }
     let is_at_end = target.is_after(&end) && !matches!(target, Target::Revision(_));
     let is_later = |span: &Span| {
-        span.cluster == newest.cluster
-            && span.end().is_some_and(|it| it.time_ms > end.time_ms && it.revision > end.revision)
+        span.end().is_some_and(|it| it.time_ms > end.time_ms && it.revision > end.revision)
     };
     if is_at_end && spans.iter().any(is_later) {
         return Err(Unreachable::WithoutBase);
@@ -337,7 +337,8 @@ mod tests {
 
     #[test]
     fn a_moment_in_a_gap_is_refused() {
-        let spans = [span("a", 100, 200), span("a", 300, 400), Span::default()];
+        let empty = Span { cluster: "a".to_owned(), ..Span::default() };
+        let spans = [span("a", 100, 200), span("a", 300, 400), empty];
         for (target, expected) in [
             (Target::Time(99), Err(Unreachable::Outside)),
             (Target::Time(200), Ok("100")),
@@ -370,5 +371,7 @@ mod tests {
             assert_eq!(chosen(&copies, target), Err(Unreachable::Ambiguous));
         }
         assert_eq!(chosen(&copies, Target::Time(200)), Ok("100"));
+        let begun = [span("a", 100, 200), Span { bases: Vec::new(), ..span("b", 300, 400) }];
+        assert_eq!(chosen(&begun, Target::Latest), Err(Unreachable::Ambiguous));
     }
 }
