@@ -61,6 +61,12 @@ async fn a_time_stands_wherever_a_revision_does() {
     let watched =
         json_lines(&run(&["watch", "app/color", "--since", &red, "-n", "1", "-o", "json"]));
     assert_eq!((&watched[0]["value"], &watched[0]["time"]), (&"red".into(), &red.as_str().into()));
+    let refused = |arguments: &[&str]| {
+        let output = metastore(&[arguments, &["--endpoints", member.url()]].concat());
+        String::from_utf8(output.stderr).expect("UTF-8")
+    };
+    assert!(refused(&["log", "--since", &red, "--until", &blue]).contains("swap"));
+    assert!(refused(&["get", "app/color", "--rev", "1"]).contains("there was no key"));
     run(&["revert", "app/", "--to", &blue, "--yes"]);
     assert_eq!(member.get("app/color").await.as_deref(), Some("blue"));
 

@@ -10,7 +10,7 @@ use std::{
 
 use jiff::{
     Timestamp,
-    fmt::temporal::Pieces,
+    fmt::temporal::{Pieces, PiecesOffset, TimeZoneAnnotationKind},
     tz::{AmbiguousOffset, Offset, TimeZone},
 };
 use metastore_proto::{TimeQuery, time_query};
@@ -18,6 +18,9 @@ use metastore_proto::{TimeQuery, time_query};
 use crate::quantity::{parse_count, parse_duration};
 
 const HINT: &str = "write a time like 10m (ago), 2026-01-31 14:05 or 2026-01-31T14:05:00+01:00";
+
+/// Largest distance of any zone from UTC.
+const MAX_OFFSET_SECONDS: i32 = 14 * 3600;
 
 /// Time as somebody has named it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,6 +59,8 @@ impl Time {
             Timestamp::from_second(seconds).map_err(|_| HINT)?
         } else if text.as_bytes().get(4) == Some(&b'-') {
             parse_date(text, zone)?
+        } else if text.trim_end_matches("ago").trim_end().ends_with('M') {
+            return Err("M could be months; write minutes like 6min, and months like 180d".into());
         } else {
             let duration = lower.trim_end_matches("ago").trim_end();
             // A bare number could be a revision, seconds or a Unix time.
@@ -113,17 +118,37 @@ fn parse_date(
     let (date, rest) = words.split_first().ok_or(HINT)?;
     let joined = format!("{date}{}{}", if rest.is_empty() { "" } else { "T" }, rest.concat());
     let pieces = Pieces::parse(&joined).map_err(|_| HINT)?;
+    // In `14-05`, ISO 8601 sees an hour and an offset, and people see minutes.
+    let after_hour = joined.as_bytes().get("2026-01-31T14".len());
+    let offset = pieces.to_numeric_offset();
+    if after_hour == Some(&b'-') || offset.is_some_and(|it| it.seconds().abs() > MAX_OFFSET_SECONDS)
+    {
+        return Err(HINT.into());
+    }
     let civil = pieces.date().to_datetime(pieces.time().unwrap_or_default());
-    let zone = match (pieces.to_numeric_offset(), name, pieces.time_zone_annotation()) {
-        (_, Some(name), _) if ["am", "pm"].contains(&&*name.to_ascii_lowercase()) => {
+    let name = match (name, pieces.time_zone_annotation().map(|it| it.kind())) {
+        (name, None) => name,
+        (None, Some(TimeZoneAnnotationKind::Named(name))) => Some(name.as_str()),
+        _ => return Err(HINT.into()),
+    };
+    let zone = match (offset, name) {
+        (_, Some(name)) if ["am", "pm"].contains(&&*name.to_ascii_lowercase()) => {
             return Err("write 24 hours, without am or pm".into());
         }
-        // An offset is exact, also beside a name, which `date` and Go print with it.
-        (Some(offset), ..) => TimeZone::fixed(offset),
-        (None, Some(name), None) => named_zone(name)?,
-        (None, None, Some(annotation)) => annotation.to_time_zone().map_err(|_| HINT)?,
-        (None, None, None) => zone()?,
-        (None, Some(_), Some(_)) => return Err(HINT.into()),
+        (Some(offset), Some(name)) if pieces.offset() != Some(PiecesOffset::Zulu) => {
+            let instant = offset.to_timestamp(civil).map_err(|_| HINT)?;
+            match named_zone(name) {
+                Ok(zone) if zone.to_offset(instant) != offset => {
+                    return Err(format!("{name} did not have the offset {offset} then"));
+                }
+                Err(why) if name.contains('/') => return Err(why),
+                // `date` and Go print an abbreviation beside the offset.
+                _ => TimeZone::fixed(offset),
+            }
+        }
+        (Some(offset), _) => TimeZone::fixed(offset),
+        (None, Some(name)) => named_zone(name)?,
+        (None, None) => zone()?,
     };
     let candidates = zone.to_ambiguous_timestamp(civil);
     match candidates.offset() {
@@ -143,7 +168,7 @@ fn named_zone(name: &str) -> Result<TimeZone, String> {
     }
     // Abbreviations such as IST stand for several zones, and CET has summer time in the database.
     let zone = name.contains('/').then(|| TimeZone::get(name).ok()).flatten();
-    zone.ok_or_else(|| {
+    zone.filter(|zone| !zone.is_unknown()).ok_or_else(|| {
         format!("{name:?} names no single zone; write UTC, +01:00 or Europe/Berlin, and 24 hours")
     })
 }
@@ -175,7 +200,7 @@ impl Moment {
     pub fn parse(text: &str) -> Result<Self, String> {
         let revision = parse_count(text).ok().filter(|revision| *revision > 0);
         match (revision, Time::parse(text)) {
-            (Some(revision), Ok(time)) if !text.contains('M') => Ok(Self::Either(revision, time)),
+            (Some(revision), Ok(time)) => Ok(Self::Either(revision, time)),
             (Some(revision), _) => Ok(Self::Revision(revision)),
             (None, Ok(time)) => Ok(Self::Time(time)),
             (None, Err(hint)) if hint == HINT => Err(format!("{HINT}, or a revision, 1 or higher")),
@@ -247,6 +272,7 @@ mod tests {
             "2026-01-31 08:05 -05:00",
             "2026-01-31 14:05:00 +0100 CET",
             "2026-01-31T14:05:00+01:00[Europe/Berlin]",
+            "2026-01-31T13:05Z[Europe/Berlin]",
             "@1769864700",
         ] {
             assert_eq!(in_berlin(text), Ok(MEANT), "{text}");
@@ -264,6 +290,14 @@ mod tests {
             ("2026-03-29 02:30", "skipped"),
             ("2026-01-31 14:05 IST", "no single zone"),
             ("2026-01-31 02:05 pm", "24 hours"),
+            ("2026-01-31T14:05[CET]", "no single zone"),
+            ("2026-01-31 14:05 Etc/Unknown", "no single zone"),
+            ("2026-01-31 14:05 +05:00 Nowhere/X", "no single zone"),
+            ("2026-01-31 14:05 +05:00 UTC", "did not have the offset"),
+            ("2026-01-31T14:05+05:00[Europe/Berlin]", "did not have the offset"),
+            ("2026-01-31 14:05 +25:00", HINT),
+            ("2026-01-31 14-05", HINT),
+            ("6M", "months"),
             ("1969-12-31T00:00Z", "1970"),
             ("01/02/2026", HINT),
             ("01-02-2026", HINT),

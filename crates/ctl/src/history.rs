@@ -1,6 +1,6 @@
 //! `log` and `revert`, which work back to the last compaction.
 
-use metastore_client::time::{Moment, Time, local};
+use metastore_client::time::{Moment, Time, local, now_ms};
 use metastore_proto::{
     Stamp,
     mvccpb::{Event, KeyValue, event::EventType},
@@ -73,6 +73,11 @@ impl Log {
     pub(crate) async fn run(self, client: &mut Client, out: &mut Output) -> Result<()> {
         let prefix = self.prefix.clone().unwrap_or_default();
         let span = if self.exact { Span::key(prefix.key()?) } else { Span::prefix(&prefix.0) };
+        if let (Some(since), Some(until)) = (self.since, self.at)
+            && since.resolve(now_ms()) > until.resolve(now_ms())
+        {
+            return Err(Error::usage("--since is later than --until", "swap the two times"));
+        }
         let mut last = match self.at {
             Some(time) => client.revision_at(time, false).await?,
             None => client.revision(&span, View { rev: self.rev, stale: false }).await?,

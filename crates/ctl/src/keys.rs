@@ -47,7 +47,13 @@ impl Get {
             return self.print_all(client, view, out).await;
         }
         let key = self.name.key()?;
-        let kv = client.get(&key, view).await?.ok_or_else(|| missing_key(&key))?;
+        let kv = client.get(&key, view).await?.ok_or_else(|| match view.rev {
+            Some(revision) => {
+                let what = format!("there was no key `{}` at revision {revision}", shown(&key));
+                Error::new(Exit::Missing, what, "`metastore log` shows its changes")
+            }
+            None => missing_key(&key),
+        })?;
         if out.is_json {
             return out.json(&json::pair(&kv));
         }
