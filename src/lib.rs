@@ -180,6 +180,7 @@ pub mod playground;
 mod progress;
 pub mod run;
 mod scratch;
+mod signals;
 pub mod snapshot;
 pub mod storage;
 pub mod transport;

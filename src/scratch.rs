@@ -4,16 +4,13 @@ use std::{
     env, fs,
     io::{self, Write as _},
     path::{Path, PathBuf},
-    process, thread,
+    thread,
 };
 
 use tempfile::TempDir;
-use tokio::{
-    runtime,
-    signal::unix::{SignalKind, signal},
-};
+use tokio::runtime;
 
-use crate::{config::check_path, error::Fatal};
+use crate::{config::check_path, error::Fatal, signals::Signals};
 
 /// Number of attempts to delete the directory, in which other threads may still create files.
 const MAX_TRIES: usize = 10;
@@ -30,27 +27,23 @@ pub(crate) fn directory(prefix: &str, temp_dir: Option<PathBuf>) -> Result<TempD
     Ok(dir)
 }
 
-/// Makes SIGINT and SIGTERM delete a directory, and end the process with exit code 1. It may
-/// hold all keys, decrypted. A thread waits for them, because hashing and printing do not yield.
+/// Makes a signal delete a directory, and end the process with exit code 1. The directory may hold
+/// all keys, decrypted. A thread waits for the signal, because hashing and printing do not yield.
 fn delete_at_signal(dir: &Path) -> Result<(), Fatal> {
     let dir = dir.to_owned();
     let start = || {
         let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
-        let context = runtime.enter();
-        let mut interrupt = signal(SignalKind::interrupt())?;
-        let mut terminate = signal(SignalKind::terminate())?;
-        drop(context);
+        let mut signals = runtime.block_on(async { Signals::listen() })?;
         thread::Builder::new().spawn(move || {
-            runtime.block_on(async {
-                tokio::select! {
-                    _ = interrupt.recv() => {}
-                    _ = terminate.recv() => {}
-                }
-            });
+            runtime.block_on(signals.next());
+            // The lock keeps the main thread from reporting the deleted files as damage.
+            let mut errors = io::stderr().lock();
             let _is_gone = (0..MAX_TRIES).any(|_| fs::remove_dir_all(&dir).is_ok());
             // If standard error cannot be written, there is nowhere to report that.
-            let _unheard = writeln!(io::stderr(), "metastore: interrupted; run the command again");
-            process::exit(1)
+            let _unheard = writeln!(errors, "metastore: interrupted; run the command again");
+            // SAFETY: it takes a number and never returns. An ordinary exit would destroy
+            // RocksDB's globals under its running threads.
+            unsafe { libc::_exit(1) }
         })
     };
     start().map(drop).map_err(|cause: io::Error| {

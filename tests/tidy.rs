@@ -23,6 +23,7 @@ const LAYERS: &[&[&str]] = &[
         "processor",
         "progress",
         "scratch",
+        "signals",
     ],
     &["storage", "net"],
     &["machine", "raftlog"],

@@ -1,26 +1,17 @@
-//! Input of the playground: single keys from a terminal, lines from anything else, and signals.
+//! Input of the playground: single keys from a terminal, lines from anything else.
 
 use std::{
     io::{self, BufRead as _, IsTerminal as _, Read as _},
-    mem, ptr, thread,
-    time::{Duration, Instant},
+    mem, thread,
 };
 
-use futures_util::future::select_all;
 use libc::STDIN_FILENO;
-use tokio::{
-    signal::unix::{Signal, SignalKind, signal},
-    sync::mpsc,
-};
+use tokio::sync::mpsc;
 
 use crate::error::Fatal;
 
 /// Length at which a line is cut off. Every command is far shorter.
 const MAX_LINE_BYTES: u64 = 200;
-
-/// Time within which signals count as one: `make` and `timeout` pass on a signal that their whole
-/// process group has received.
-const SIGNAL_ECHO: Duration = Duration::from_secs(1);
 
 const CTRL_D: u8 = 0x04;
 const ESCAPE: u8 = 0x1b;
@@ -207,34 +198,5 @@ impl Terminal {
 impl Drop for Terminal {
     fn drop(&mut self) {
         let _terminal_is_gone = Self::apply(&self.0);
-    }
-}
-
-/// Signals that end the playground.
-pub struct Signals(Vec<Signal>);
-
-impl Signals {
-    pub fn listen() -> io::Result<Self> {
-        // SAFETY: zero is valid for every field, and without a new action the call only reads.
-        let is_under_nohup = unsafe {
-            let mut action: libc::sigaction = mem::zeroed();
-            libc::sigaction(libc::SIGHUP, ptr::null(), &raw mut action);
-            action.sa_sigaction == libc::SIG_IGN
-        };
-        let mut kinds = vec![SignalKind::terminate(), SignalKind::interrupt(), SignalKind::quit()];
-        kinds.extend((!is_under_nohup).then(SignalKind::hangup));
-        kinds.into_iter().map(signal).collect::<io::Result<_>>().map(Self)
-    }
-
-    pub async fn next(&mut self) {
-        select_all(self.0.iter_mut().map(|signal| Box::pin(signal.recv()))).await;
-    }
-
-    /// Waits for a further signal that is not an echo of the last one.
-    pub async fn repeated(&mut self) {
-        let start = Instant::now();
-        while start.elapsed() < SIGNAL_ECHO {
-            self.next().await;
-        }
     }
 }

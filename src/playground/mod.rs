@@ -9,7 +9,7 @@
 //! | `member`, `cluster` | one process; all of them |
 //! | `relay` | the network between the members |
 //! | `etcd` | a real etcd to move from |
-//! | `input`, `actions` | keys, lines and signals; their effects |
+//! | `input`, `actions` | keys and lines; their effects |
 //! | `load`, `http` | the writing client and the final count; requests |
 
 /// Prints a line. A closed output must not keep the playground from stopping its members.
@@ -38,11 +38,11 @@ use std::{
 
 use tokio::time::sleep;
 
-use crate::error::Fatal;
+use crate::{error::Fatal, signals::Signals};
 
 use cluster::Cluster;
 use etcd::Etcd;
-use input::{Action, Input, Signals};
+use input::{Action, Input};
 use layout::Layout;
 use load::Load;
 

@@ -421,7 +421,7 @@ async fn an_interrupted_export_deletes_its_copy_of_the_data() {
     let temp_dir = store.0.path().join("temp");
     fs::create_dir(&temp_dir).expect("a directory");
     let copies = || fs::read_dir(&temp_dir).expect("a directory").count();
-    for signal in [Signal::SIGINT, Signal::SIGTERM] {
+    for signal in [Signal::SIGINT, Signal::SIGTERM, Signal::SIGQUIT] {
         let mut command = clean_command(env!("CARGO_BIN_EXE_metastore"));
         command.args(["backup", "export", "--backup-url", &store.url(), "--temp-dir"]);
         let mut export = command.arg(&temp_dir).stdout(Stdio::piped()).spawn().expect("a start");
