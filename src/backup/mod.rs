@@ -193,7 +193,7 @@ fn rehearse(
 }
 
 fn moment(Replayed { position, .. }: &Replayed) -> String {
-    format!("revision {} ({})", position.revision, time::local(position.time_ms))
+    format!("revision {} as of {}", position.revision, time::local(position.time_ms))
 }
 
 fn moment_json(Replayed { position, .. }: &Replayed, span: &Span) -> serde_json::Value {

@@ -34,7 +34,7 @@ impl Fatal {
     pub fn storage(what: impl fmt::Display, cause: impl fmt::Display) -> Self {
         Self::new(
             format!("{what}: {cause}"),
-            "check the disk's health, free space and permissions, then start the node again",
+            "check the disk's health, free space and permissions, then start again",
         )
     }
 

@@ -67,11 +67,12 @@ impl NewMember {
     /// Adds the command that starts the member to the report of its restore.
     pub fn with_start(&self, mut report: Report) -> Report {
         let Self { id, peer_url, .. } = self;
-        let dir = self.data_dir.display();
+        let dir = self.data_dir.display().to_string();
+        let quoted = shlex::try_quote(&dir).unwrap_or_default();
         report.text += &format!(
-            "\nstart it with: metastore --id {id} --data-dir {dir} --cluster {id}={peer_url}"
+            "\nstart it with: metastore --id {id} --data-dir {quoted} --cluster {id}={peer_url}"
         );
-        report.json["data_dir"] = dir.to_string().into();
+        report.json["data_dir"] = dir.into();
         report.json["id"] = (*id).into();
         report.json["id_text"] = id.to_string().into();
         report.json["peer_url"] = peer_url.as_str().into();

@@ -30,13 +30,13 @@ pub fn fatal(action: &str, dir: &Path, cause: &str) -> Fatal {
     if cause.starts_with("Corruption") || incomplete {
         Fatal::corrupt(what)
     } else if has(&["No space left", "quota exceeded"]) {
-        Fatal::new(what, "free space on that disk, then start the node again")
+        Fatal::new(what, "free space on that disk, then start again")
     } else if has(&["Permission denied", "Read-only file system", "Operation not permitted"]) {
         Fatal::new(what, "let this user write there or give this node another --data-dir")
     } else if has(&["Not a directory", "is not directory", "File exists"]) {
         Fatal::new(what, "move the file away or give this node another --data-dir")
     } else if has(&["Too many open files"]) {
-        Fatal::new(what, "raise the limit on open files (ulimit -n), then start the node again")
+        Fatal::new(what, "raise the limit on open files (ulimit -n), then start again")
     } else if has(&["Column families not opened"]) {
         Fatal::new(what, "start it with the version of metastore that wrote it")
     } else {
