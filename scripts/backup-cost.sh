@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Measures what a continuous back-up costs in puts, and the time of a restore.
-# Prints one line for each run. The kinds of runs take turns, because the speed of a machine drifts.
+# Prints one line for each run of PUTS=n puts, and the ratios over ROUNDS=n rounds. A round has the runs
+# without, with, with and without, because the speed of a machine drifts.
 #
 # With OLDER, a program of protocol 9, it measures the stamps of revisions instead. They cannot be turned
 # off, so a fourth member holds the cluster at its protocol. That member is killed before the load.
@@ -58,9 +59,20 @@ measure() {
     start "${@:2}"
     local before result
     before=$(ticks)
-    result=$("$program" bench put --clients 256 --total 30000 -o json)
-    echo "$1: $(($(ticks) - before)) ticks, $result"
+    result=$("$program" bench put --clients 256 --total "${PUTS:-100000}" -o json)
+    echo "$1: $(($(ticks) - before)) ticks, $result" | tee -a "$work/.runs"
     stop
+}
+
+# Prints the geometric mean of the rounds' ratios, with twice its standard error. Takes a name, and a
+# filter of jq for a figure of a run.
+summarize() {
+    sed -E 's/^[^:]*: ([0-9]+) ticks, \{/{"ticks":\1,/' "$work/.runs" | jq "$2" | paste - - - - | awk -v name="$1" '
+        {ratio = log($2 * $3 / ($1 * $4)) / 2; sum += ratio; squares += ratio ^ 2}
+        END {
+            error = NR > 1 ? sqrt((squares - sum ^ 2 / NR) / (NR - 1) / NR) : 0
+            printf "%s, with to without: %.3f +- %.3f\n", name, exp(sum / NR), 2 * error
+        }'
 }
 
 export METASTORE_ENDPOINTS=127.0.0.1:28201,127.0.0.1:28202,127.0.0.1:28203
@@ -76,6 +88,9 @@ for _ in $(seq "$rounds"); do
         fi
     done
 done
+summarize "puts a second" .per_second
+# The load generator does the same work in each run, so its time measures the speed of the machine.
+summarize "processor time of the members, in units of the load generator's" ".ticks / .client_cpu_seconds"
 if [ -n "$older" ]; then exit; fi
 
 start "" "${archive[@]}"
