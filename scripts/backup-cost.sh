@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Measures what a continuous back-up costs in puts, and the time of a restore.
 # Prints one line for each run of PUTS=n puts, and the ratios over ROUNDS=n rounds. A round has the runs
-# without, with, with and without, because the speed of a machine drifts.
+# without, with, with and without, because the speed of a machine drifts. Needs jq.
 #
 # With OLDER, a program of protocol 9, it measures the stamps of revisions instead. They cannot be turned
 # off, so a fourth member holds the cluster at its protocol. That member is killed before the load.
