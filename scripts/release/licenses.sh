@@ -21,6 +21,7 @@ texts in rust/licenses.
 
 Rust's standard library: MIT OR Apache-2.0
 GCC's C++ runtime: GPL-3.0-or-later WITH GCC-exception-3.1
+The names of the fields of Kubernetes' objects, from k8s.io/api: Apache-2.0; by The Kubernetes Authors
 END
 while IFS='|' read -r name version manifest license authors; do
     [[ $used$'\n' == *$'\n'"$name v$version"[$' \n']* ]] || continue

@@ -5,13 +5,15 @@
 //! [`failure`] has the reasons why a member cannot be used, and [`error`] turns them and the
 //! answers of servers into one line with a remedy and an exit code. [`quantity`] and [`time`] read
 //! what people type, [`text`] escapes what they are shown, and a [`report`] is a result in text and
-//! JSON.
+//! JSON. [`kubernetes`] decodes the objects of that system, and a [`panel`] is a live screen.
 
 pub mod client;
 pub mod endpoint;
 pub mod error;
 pub mod failure;
+pub mod kubernetes;
 pub mod login;
+pub mod panel;
 pub mod quantity;
 pub mod report;
 pub mod socket;
