@@ -20,8 +20,10 @@ use page::{Page, assert_none, pages, read};
 
 /// Returns the words that the pages set as code.
 fn words<'a>(pages: impl IntoIterator<Item = &'a Page>) -> BTreeSet<&'a str> {
-    let is_part = |c: char| c.is_alphanumeric() || "-_/{}".contains(c);
-    pages.into_iter().flat_map(Page::code).flat_map(|code| code.split(|c| !is_part(c))).collect()
+    let is_part = |c: char| c.is_alphanumeric() || "-_/{}.".contains(c);
+    let words = pages.into_iter().flat_map(Page::code).flat_map(|code| code.split(|c| !is_part(c)));
+    // Only a route has a dot within it.
+    words.flat_map(|word| word.split(|c| c == '.' && !word.starts_with("/-/"))).collect()
 }
 
 /// Returns the subcommands, options and variables that are on no page that names their command.

@@ -53,6 +53,52 @@ async fn a_watch_needs_the_right_to_read_its_range() {
     member.stop().await;
 }
 
+/// Requests, with their status for a client without credentials, for the user and for an administrator.
+const ROUTES: &[(Method, &str, &str, [u16; 3])] = &[
+    (Method::GET, "/a", "", [401, 200, 200]),
+    (Method::GET, "/x", "", [401, 403, 200]),
+    (Method::GET, "/a?list", "", [401, 200, 200]),
+    (Method::GET, "/?list", "", [401, 403, 200]),
+    (Method::GET, "/x?watch", "", [401, 403, 200]),
+    (Method::PUT, "/b", "value", [401, 204, 204]),
+    (Method::PUT, "/x", "value", [401, 403, 204]),
+    (Method::PUT, "/b?lease=13", "value", [401, 403, 204]),
+    (Method::GET, "/-/leases", "", [401, 403, 200]),
+    (Method::GET, "/-/leases/13", "", [401, 403, 200]),
+    (Method::POST, "/-/leases/13/keepalive", "", [401, 403, 200]),
+    (Method::DELETE, "/-/leases/13", "", [401, 403, 204]),
+    (Method::DELETE, "/x", "", [401, 403, 204]),
+    (Method::DELETE, "/x?prefix", "", [401, 403, 200]),
+    (Method::POST, "/-/txn", r#"{"then":[{"put":{"key":"a","value":"1"}}]}"#, [401, 200, 200]),
+    (Method::POST, "/-/txn", r#"{"else":[{"get":{"key":"x"}}]}"#, [401, 403, 200]),
+    (Method::GET, "/-/leases", "", [401, 200, 200]),
+    (Method::GET, "/-/leases/12", "", [401, 200, 200]),
+    (Method::POST, "/-/leases/12/keepalive", "", [401, 200, 200]),
+    (Method::POST, "/-/leases", r#"{"ttl":60}"#, [401, 201, 201]),
+    (Method::GET, "/-/cluster", "", [401, 200, 200]),
+    (Method::GET, "/?list&delimiter=/", "", [401, 403, 200]),
+    (Method::GET, "/?list&sizes", "", [401, 403, 200]),
+    (Method::GET, "/-/status", "", [401, 200, 200]),
+    (Method::GET, "/-/user", "", [401, 200, 200]),
+    (Method::GET, "/-/openapi.json", "", [200; 3]),
+    (Method::GET, "/x?decode", "", [401, 403, 400]),
+    (Method::GET, "/-/members", "", [401, 200, 200]),
+    (Method::POST, "/-/members", "{}", [401, 403, 400]),
+    (Method::DELETE, "/-/members/42", "", [401, 403, 404]),
+    (Method::PUT, "/-/members/42", "{}", [401, 403, 400]),
+    (Method::POST, "/-/members/42/promote", "", [401, 403, 404]),
+    (Method::POST, "/-/leader/42", "", [401, 403, 404]),
+    (Method::POST, "/-/compact", r#"{"revision":1}"#, [401, 403, 204]),
+    (Method::GET, "/-/hash", "", [401, 403, 200]),
+    (Method::POST, "/4", "http://127.0.0.1:1", [401, 403, 201]),
+    (Method::GET, "/-/ui", "", [200; 3]),
+    (Method::GET, "/?watch&prefix", "", [401, 403, 200]),
+    (Method::GET, "/-/health", "", [200; 3]),
+    (Method::GET, "/-/metrics", "", [200; 3]),
+    (Method::GET, "/readyz", "", [200; 3]),
+    (Method::GET, "/metrics", "", [200; 3]),
+];
+
 #[tokio::test(flavor = "multi_thread")]
 async fn every_route_needs_the_permissions_of_the_table() {
     let member = Member::start().await;
@@ -66,49 +112,7 @@ async fn every_route_needs_the_permissions_of_the_table() {
         };
         request.send().await.expect("an answer")
     };
-    let (get, put, post, delete) = (Method::GET, Method::PUT, Method::POST, Method::DELETE);
-    // The status for a client without credentials, for the user and for an administrator.
-    for (method, path, body, expected) in [
-        (&get, "/a", "", [401, 200, 200]),
-        (&get, "/x", "", [401, 403, 200]),
-        (&get, "/a?list", "", [401, 200, 200]),
-        (&get, "/?list", "", [401, 403, 200]),
-        (&get, "/x?watch", "", [401, 403, 200]),
-        (&put, "/b", "value", [401, 204, 204]),
-        (&put, "/x", "value", [401, 403, 204]),
-        (&put, "/b?lease=13", "value", [401, 403, 204]),
-        (&get, "/-/leases", "", [401, 403, 200]),
-        (&get, "/-/leases/13", "", [401, 403, 200]),
-        (&post, "/-/leases/13/keepalive", "", [401, 403, 200]),
-        (&delete, "/-/leases/13", "", [401, 403, 204]),
-        (&delete, "/x", "", [401, 403, 204]),
-        (&delete, "/x?prefix", "", [401, 403, 200]),
-        (&post, "/-/txn", r#"{"then":[{"put":{"key":"a","value":"1"}}]}"#, [401, 200, 200]),
-        (&post, "/-/txn", r#"{"else":[{"get":{"key":"x"}}]}"#, [401, 403, 200]),
-        (&get, "/-/leases", "", [401, 200, 200]),
-        (&get, "/-/leases/12", "", [401, 200, 200]),
-        (&post, "/-/leases/12/keepalive", "", [401, 200, 200]),
-        (&post, "/-/leases", r#"{"ttl":60}"#, [401, 201, 201]),
-        (&get, "/-/cluster", "", [401, 200, 200]),
-        (&get, "/?list&delimiter=/", "", [401, 403, 200]),
-        (&get, "/?list&sizes", "", [401, 403, 200]),
-        (&get, "/-/status", "", [401, 200, 200]),
-        (&get, "/-/members", "", [401, 200, 200]),
-        (&post, "/-/members", "{}", [401, 403, 400]),
-        (&delete, "/-/members/42", "", [401, 403, 404]),
-        (&put, "/-/members/42", "{}", [401, 403, 400]),
-        (&post, "/-/members/42/promote", "", [401, 403, 404]),
-        (&post, "/-/leader/42", "", [401, 403, 404]),
-        (&post, "/-/compact", r#"{"revision":1}"#, [401, 403, 204]),
-        (&get, "/-/hash", "", [401, 403, 200]),
-        (&post, "/4", "http://127.0.0.1:1", [401, 403, 201]),
-        (&get, "/-/ui", "", [200; 3]),
-        (&get, "/?watch&prefix", "", [401, 403, 200]),
-        (&get, "/-/health", "", [200; 3]),
-        (&get, "/-/metrics", "", [200; 3]),
-        (&get, "/readyz", "", [200; 3]),
-        (&get, "/metrics", "", [200; 3]),
-    ] {
+    for &(ref method, path, body, expected) in ROUTES {
         let callers = [None, Some(USER), Some(ROOT)];
         for (user, expected) in callers.into_iter().zip(expected) {
             let answer = ask(method, path, body, user).await;
@@ -123,7 +127,7 @@ async fn every_route_needs_the_permissions_of_the_table() {
             assert!(is_right, "{method} {path} by {user:?}: {status}, not {expected}");
         }
     }
-    let wrong = ask(&get, "/a", "", Some((USER.0, "wrong"))).await;
+    let wrong = ask(&Method::GET, "/a", "", Some((USER.0, "wrong"))).await;
     assert_eq!(wrong.status(), 401);
     member.stop().await;
 }

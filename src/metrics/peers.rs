@@ -1,6 +1,6 @@
 //! Counters of the traffic between this member and each peer.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc, time::Instant};
 
 use parking_lot::Mutex;
 use prometheus_client::metrics::{counter::Counter, histogram::Histogram};
@@ -22,6 +22,8 @@ pub struct PeerTraffic {
     pub streams: Count,
     /// Round-trip time of probes, in seconds.
     pub round_trip_seconds: Histogram,
+    /// Time at which the last raft message from the peer arrived.
+    pub last_heard: Mutex<Option<Instant>>,
 }
 
 impl Default for PeerTraffic {
@@ -36,6 +38,7 @@ impl Default for PeerTraffic {
             receive_failures,
             streams,
             round_trip_seconds,
+            last_heard: Mutex::default(),
         }
     }
 }

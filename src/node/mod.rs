@@ -35,6 +35,7 @@
 //! | `member_dir` | the directory `member` of etcd's command line, and the moves into it |
 //! | `closing` | ends long-lived streams before a shutdown |
 
+mod absence;
 mod admission;
 mod applied;
 mod apply_thread;

@@ -3,12 +3,15 @@
 //! Reports are for people and decide nothing. They travel as JSON, in which missing fields have
 //! defaults and unknown ones are ignored, so they need no protocol version.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, mem, time::Duration};
 
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
-use super::handle::{Handle, Phase, Running, not_running};
+use super::{
+    absence::Absence,
+    handle::{Handle, Phase, Running, not_running},
+};
 use crate::{
     error::Rejected,
     machine,
@@ -63,6 +66,10 @@ enum MemberState {
     Unstarted,
     Unreachable {
         error: String,
+        /// Seconds since any member that answers has heard it; `None` if none has since its start.
+        silent_s: Option<u64>,
+        #[serde(flatten)]
+        absence: Absence,
     },
 }
 
@@ -86,6 +93,12 @@ pub(super) struct MemberReport {
     fsync_seconds: f64,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     certificates: Vec<CertificateExpiry>,
+    /// As in the member's status.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    backup: Option<serde_json::Value>,
+    /// Milliseconds since it has heard each peer. Unlike a time, that needs no common clock.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    silent_ms: BTreeMap<u64, u64>,
 }
 
 impl MemberOverview {
@@ -106,8 +119,17 @@ impl Handle {
         let phase = self.shared.phase.borrow().clone();
         let Phase::Running(running) = &phase else { return Err(not_running(&phase)) };
         let known = running.directory.applied();
-        let asked = known.members.iter().map(|member| self.describe(running, member, metrics));
-        let mut members = join_all(asked).await;
+        let asked = known.members.iter().map(|member| self.report_of(running, member.id, metrics));
+        let mut answers = join_all(asked).await;
+        let mut silences = BTreeMap::new();
+        for (id, ms) in answers.iter_mut().flatten().flat_map(|it| mem::take(&mut it.silent_ms)) {
+            let shortest = silences.entry(id).or_insert(Duration::MAX);
+            *shortest = Duration::from_millis(ms).min(*shortest);
+        }
+        let describe = |(member, answer): (&Member, _)| {
+            self.describe(running, member, answer, silences.get(&member.id).copied())
+        };
+        let mut members: Vec<_> = known.members.iter().zip(answers).map(describe).collect();
         let reports = || members.iter().filter_map(MemberOverview::report);
         let committed = reports().map(|it| it.commit_index).max().unwrap_or_default();
         let (_, leader_id) = reports().map(|it| (it.term, it.leader_id)).max().unwrap_or_default();
@@ -125,21 +147,25 @@ impl Handle {
         Ok(Overview { cluster_id, id: self.shared.id, leader_id, majority, replication, members })
     }
 
-    async fn describe(
+    fn describe(
         &self,
         running: &Running,
         member: &Member,
-        metrics: &Metrics,
+        answer: Result<MemberReport, CallError>,
+        silent: Option<Duration>,
     ) -> MemberOverview {
-        let report = match member.id == self.shared.id {
-            true => Ok(self.own_report(metrics)),
-            false => self.peer_report(running, member.id).await,
-        };
-        let state = match report {
+        let state = match answer {
             Ok(report) => MemberState::Up { lag: 0, report: Box::new(report) },
             Err(_) if member.incarnation == 0 => MemberState::Unstarted,
             Err(CallError::Refused { status: 404, .. }) => MemberState::Older,
-            Err(error) => MemberState::Unreachable { error: error.to_string() },
+            Err(error) => {
+                let heard = *running.directory.traffic(member.id).last_heard.lock();
+                MemberState::Unreachable {
+                    error: error.to_string(),
+                    silent_s: silent.map(|silent| silent.as_secs()),
+                    absence: Absence::explain(&error, heard.map(|heard| heard.elapsed())),
+                }
+            }
         };
         let raised = self.alarms();
         let known = running.directory.applied();
@@ -160,7 +186,15 @@ impl Handle {
         }
     }
 
-    async fn peer_report(&self, running: &Running, id: u64) -> Result<MemberReport, CallError> {
+    async fn report_of(
+        &self,
+        running: &Running,
+        id: u64,
+        metrics: &Metrics,
+    ) -> Result<MemberReport, CallError> {
+        if id == self.shared.id {
+            return Ok(self.own_report(metrics));
+        }
         let Some(url) = running.directory.peer_url(id) else {
             return Err(CallError::NotConnected("the member has no peer URL".to_owned()));
         };
@@ -178,7 +212,13 @@ impl Handle {
         let text = metrics.encode(&status, &[]);
         let requests = total(&text, "metastore_http_request_duration_seconds_count")
             + total(&text, "metastore_grpc_request_duration_seconds_count");
+        let silent_ms = self.peer_traffic().into_iter().filter_map(|(id, traffic)| {
+            let heard = (*traffic.last_heard.lock())?;
+            Some((id, heard.elapsed().as_millis().try_into().ok()?))
+        });
         MemberReport {
+            silent_ms: silent_ms.collect(),
+            backup: status.backup.as_ref().and_then(|it| serde_json::to_value(it).ok()),
             role: status.role.to_owned(),
             version: status.version.to_owned(),
             build: status.build.to_owned(),

@@ -464,6 +464,7 @@ async fn read_stream(
                 Some(frame) if frame.is_empty() => {}
                 Some(frame) => {
                     traffic.received_bytes.inc_by((frame::HEAD_BYTES + frame.len()) as u64);
+                    *traffic.last_heard.lock() = Some(std::time::Instant::now());
                     deliver(&frame, caller, joined)?;
                 }
                 None => return Ok(()),

@@ -13,6 +13,7 @@ mod keys;
 mod leases;
 mod listing;
 mod members;
+mod openapi;
 mod operations;
 mod overview;
 mod txn;

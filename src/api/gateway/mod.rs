@@ -34,6 +34,9 @@ use crate::net::identity::TlsIdentity;
 /// Maximum overhead of a request around its keys and values, in bytes.
 const OVERHEAD_BYTES: u64 = 512 << 10;
 
+/// Route that takes a password and returns a token.
+const LOGIN: &str = "/v3/auth/authenticate";
+
 /// Error for a client whose certificate names a user, worded as in etcd.
 const NAME_IGNORED: &str = "CommonName of client sending a request against gateway will be ignored \
                             and not used as expected";
@@ -84,7 +87,9 @@ impl Gateway {
     /// Answers one request.
     pub(super) async fn answer(self, request: Request) -> Routed {
         match Route::of(&request) {
-            Some(route) if self.ignores_identity(&request) => {
+            // Unlike in etcd, a login goes through: it relies on no identity, and a browser cannot
+            // leave its certificate out.
+            Some(route) if self.ignores_identity(&request) && route.path != LOGIN => {
                 (failure::whole(&Status::invalid_argument(NAME_IGNORED)), route.path)
             }
             Some(route) if request.method() == HttpMethod::POST => (

@@ -15,7 +15,7 @@ use serde::Serialize;
 use super::{
     Api,
     conditions::{Conditions, Verdict},
-    habits, keeping, leases, listing,
+    decoding, habits, keeping, leases, listing,
     options::{Consistency, Options},
     refusal::{Refusal, etag, json},
     response::{REVISION, bodiless},
@@ -67,9 +67,10 @@ pub(super) async fn get(api: &Api, key: Bytes, head: &Parts) -> Result<Response,
     }
     let consistency = options.consistency()?;
     let past = options.past("at")?;
+    let decoded = decoding::wanted(&mut options)?;
     options.finish(
-        "GET accepts consistency=stale, consistency=linearizable, revision and at; list and \
-         watch accept more",
+        "GET accepts consistency=stale, consistency=linearizable, revision, at, decode and with it \
+         show_secrets; list and watch accept more",
     )?;
     let conditions = Conditions::parse(&head.headers)?;
     let view = match consistency {
@@ -78,16 +79,19 @@ pub(super) async fn get(api: &Api, key: Bytes, head: &Parts) -> Result<Response,
     };
     let reading = api.may_read(&view, &key, b"")?;
     let revision = times::resolve(api, &view, past).await?;
-    let (record, memory) = read(api, &view, &key, revision).await?;
+    let (record, mut memory) = read(api, &view, &key, revision).await?;
     reading.confirm(view.auth())?;
     // A response that is a 404 without conditions is a 404 with them.
-    let record = record.ok_or_else(|| match revision {
+    let mut record = record.ok_or_else(|| match revision {
         None => habits::missing(api, head),
         Some(revision) => Refusal::not_found(
             "key_not_found",
             format!("there was no such key at revision {revision}"),
         ),
     })?;
+    if let Some(secrets) = decoded {
+        memory = Box::pin(decoding::decode(api, &mut record, secrets)).await?;
+    }
     let changed = record.mod_revision;
     let mut response = match conditions.for_read(changed) {
         // A large value occupies memory until its client has received it.

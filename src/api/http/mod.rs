@@ -3,6 +3,7 @@
 mod access;
 mod body;
 mod conditions;
+mod decoding;
 mod habits;
 mod ids;
 mod keys;
@@ -20,6 +21,7 @@ mod target;
 mod times;
 mod txn;
 mod ui;
+mod user;
 mod watching;
 
 use std::{ops::Deref, sync::Arc};
@@ -330,8 +332,8 @@ pub(super) fn credentials(state: &HttpState, request: &Request) -> (Credentials,
 /// Returns the credentials that a target needs on the client port.
 fn needs(state: &HttpState, target: &Target, method: &Method) -> Needs {
     match target.needs(method) {
-        // The page holds no data, and has the form for signing in.
-        needs if *target == Target::Operation(Operation::Ui) => needs,
+        // These hold no data, and the page has the form for signing in.
+        needs if matches!(target, Target::Operation(Operation::Ui | Operation::OpenApi)) => needs,
         Needs::Nothing | Needs::Optional if state.has_metrics_port => Needs::User,
         needs => needs,
     }

@@ -15,10 +15,11 @@ use super::{
     response::{REVISION, bodiless},
     scrape::{self, Form},
     target::Operation,
-    times, ui,
+    times, ui, user,
 };
 use crate::{
     metrics::NodeStatus,
+    node::Overview,
     proto::{Compact, command::Op, etcdserverpb::AlarmMember, outcome::Result as Is},
     storage::rocks::bulk_read,
 };
@@ -34,11 +35,10 @@ pub(super) async fn answer(
     options::none(head.uri.query())?;
     match operation {
         Operation::Status => Ok(status(api)),
-        Operation::Cluster => {
-            // Boxed, so that it does not enlarge the future of every request.
-            let overview = Box::pin(api.handle.overview(&api.metrics)).await?;
-            Ok(json(StatusCode::OK, &overview))
-        }
+        // Boxed, so that it does not enlarge the future of every request.
+        Operation::Cluster => Box::pin(cluster(api)).await,
+        Operation::OpenApi => Ok(text("application/json", include_str!("openapi.json"))),
+        Operation::User => Ok(user::answer(api)),
         Operation::Ui => Ok(ui::page()),
         Operation::Health => Ok(health(api).await),
         // Any response proves that the process is alive.
@@ -81,6 +81,22 @@ fn status(api: &Api) -> Response {
     let view =
         StatusView { status, alarms: api.handle.alarms().alarms.iter().map(alarm).collect() };
     json(StatusCode::OK, &view)
+}
+
+/// Returns the state of all members, and the size of the store as this one has it.
+async fn cluster(api: &Api) -> Result<Response, Refusal> {
+    #[derive(Serialize)]
+    struct ClusterView {
+        #[serde(flatten)]
+        overview: Overview,
+        keys: Option<u64>,
+        store_bytes: Option<u64>,
+        quota_bytes: Option<u64>,
+    }
+    let (overview, keys) = tokio::join!(api.handle.overview(&api.metrics), scrape::key_count(api));
+    let store_bytes = api.handle.state_size_bytes().ok();
+    let quota_bytes = Some(api.quota_bytes).filter(|&quota| quota > 0);
+    Ok(json(StatusCode::OK, &ClusterView { overview: overview?, keys, store_bytes, quota_bytes }))
 }
 
 /// Returns the health in the form that probes for etcd expect, with `health` as a string.

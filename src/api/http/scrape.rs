@@ -64,9 +64,7 @@ pub(super) fn answer(api: &Api, headers: &HeaderMap, usual: Form) -> Response {
 
 /// Answers with the metrics under metastore's names and under etcd's.
 pub(super) async fn answer_as_etcd(api: &Api, headers: &HeaderMap) -> Response {
-    if api.metrics.keys.get().is_none() {
-        let _in_time = timeout(COUNT_TIMEOUT, tokio::spawn(count_keys(api.clone()))).await;
-    }
+    key_count(api).await;
     let view = api.handle.examine().ok();
     let etcd = EtcdSample {
         server_version: ETCD_VERSION.to_owned(),
@@ -75,6 +73,14 @@ pub(super) async fn answer_as_etcd(api: &Api, headers: &HeaderMap) -> Response {
         used_bytes: api.handle.state_used_bytes().await,
     };
     respond(api.metrics.scrape(&sample(api), Some(&etcd)), headers, Form::PlainText)
+}
+
+/// Returns the number of keys, unless their first count takes long.
+pub(super) async fn key_count(api: &Api) -> Option<u64> {
+    if api.metrics.keys.get().is_none() {
+        let _in_time = timeout(COUNT_TIMEOUT, tokio::spawn(count_keys(api.clone()))).await;
+    }
+    api.metrics.keys.get()
 }
 
 /// Counts the keys. If that fails, as after a compaction meanwhile, the next scrape tries again.

@@ -35,6 +35,8 @@ pub(crate) fn is_for_operators(raw_path: &str) -> bool {
                 | "status"
                 | "cluster"
                 | "ui"
+                | "user"
+                | "openapi.json"
                 | "metrics"
                 | "health"
                 | "livez"
@@ -94,6 +96,8 @@ pub(super) enum Operation {
     Status,
     Cluster,
     Ui,
+    OpenApi,
+    User,
     Health,
     Livez,
     Readyz,
@@ -113,6 +117,8 @@ impl Operation {
             Self::Status => "/-/status",
             Self::Cluster => "/-/cluster",
             Self::Ui => "/-/ui",
+            Self::OpenApi => "/-/openapi.json",
+            Self::User => "/-/user",
             Self::Health => "/-/health",
             Self::Livez => "/-/livez",
             Self::Readyz => "/-/readyz",
@@ -154,6 +160,8 @@ impl Target {
             ["status"] => Self::Operation(Operation::Status),
             ["cluster"] => Self::Operation(Operation::Cluster),
             ["ui"] | ["ui", ""] => Self::Operation(Operation::Ui),
+            ["openapi.json"] => Self::Operation(Operation::OpenApi),
+            ["user"] => Self::Operation(Operation::User),
             ["health"] => Self::Operation(Operation::Health),
             ["livez"] => Self::Operation(Operation::Livez),
             ["readyz"] => Self::Operation(Operation::Readyz),
@@ -194,7 +202,7 @@ impl Target {
         let is_read = matches!(*method, Method::GET | Method::HEAD);
         match self {
             Self::Operation(operation) if operation.is_for_monitoring() => Needs::Nothing,
-            Self::Operation(Operation::Ui) => Needs::Nothing,
+            Self::Operation(Operation::Ui | Operation::OpenApi) => Needs::Nothing,
             Self::Key(key) if is_read && is_page(key) => Needs::Optional,
             // etcd's raftexample adds members under numeric keys.
             Self::Key(_) if *method == Method::POST => Needs::Admin,

@@ -51,6 +51,16 @@ async fn any_member_answers_for_all_even_without_a_majority() {
     let all = overview(port, &["up", "unreachable", "unreachable", "unstarted"]).await;
     assert_eq!(all["majority"], false);
     assert_eq!(all["members"][1]["error"], "no answer within 1s");
+    for (member, cause) in [(&all["members"][1], "frozen"), (&all["members"][2], "does not run")] {
+        assert!(
+            member["cause"].to_string().contains(cause) && member["remedy"].is_string(),
+            "{member}"
+        );
+    }
+    // The leader has heard both, and a follower has heard the leader.
+    let heard = &all["members"][if leader == 3 { 2 } else { 1 }];
+    assert!(heard["silent_s"].as_u64().is_some_and(|seconds| seconds < 60), "{heard}");
+    assert_eq!(json!([all["keys"], all["quota_bytes"]]), json!([1, null]));
 
     // An earlier version answers 404 on the peer port.
     let address = cluster.node(3).peer_url().replace("http://", "");

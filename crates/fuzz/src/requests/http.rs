@@ -7,7 +7,7 @@ const METHODS: [&str; 12] = [
     "BREW",
 ];
 
-const PATHS: [&str; 42] = [
+const PATHS: [&str; 44] = [
     "/a",
     "/b",
     "/k/1",
@@ -37,6 +37,8 @@ const PATHS: [&str; 42] = [
     "/-/status",
     "/-/cluster",
     "/-/ui",
+    "/-/user",
+    "/-/openapi.json",
     "/-/hash",
     "/-/health",
     "/-/livez",
@@ -52,7 +54,8 @@ const PATHS: [&str; 42] = [
     "/v3/kv/range",
 ];
 
-const OPTIONS: [&str; 28] = [
+const OPTIONS: [&str; 29] = [
+    "decode&show_secrets",
     "list",
     "list&delimiter=/",
     "list&delimiter=%ff",
