@@ -112,6 +112,8 @@ install_clients() {
     have etcdctl || packages="$packages etcd-client"
     python3 -c 'import ensurepip, venv' 2>/dev/null || packages="$packages python3-venv"
     have npm || packages="$packages nodejs npm"
+    have curl || packages="$packages curl"
+    have zsh || packages="$packages zsh"
     have chromium || have google-chrome || packages="$packages chromium fonts-dejavu-core"
     if [ -z "$packages" ]; then return 0; fi
     say "installing$packages"

@@ -70,6 +70,12 @@ impl fmt::Debug for Secret {
 }
 
 impl ClientArgs {
+    /// Returns whether [`ClientArgs::into_access`] would ask for a password.
+    pub(super) fn lacks_password(&self) -> bool {
+        self.password.is_none()
+            && self.user.as_ref().is_some_and(|Secret(user)| !user.contains(':'))
+    }
+
     /// Returns the settings for connections to these members. Hides the password from `ps`, reads
     /// the files if a member may speak TLS, and asks for a missing password.
     ///

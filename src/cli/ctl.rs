@@ -3,7 +3,7 @@
 use std::io::{self, Write as _};
 
 use clap::{Arg, ArgMatches, Args as _, Command, FromArgMatches, Subcommand};
-use metastore_ctl::{Exit, Options, with_help};
+use metastore_ctl::{Exit, Operand, Options, candidates, with_help};
 
 use super::ClientArgs;
 use crate::error::Fatal;
@@ -28,6 +28,16 @@ impl ClientCommand {
             _ => drop(writeln!(io::stderr(), "metastore: {error}")),
         }
         std::process::exit(error.exit.code())
+    }
+
+    /// Returns the keys or members of this command's cluster that begin with `typed`.
+    pub(super) fn candidates(self, operand: Operand, typed: &str) -> Vec<String> {
+        // A question for the password would garble the line that is being typed.
+        if self.access.lacks_password() {
+            return Vec::new();
+        }
+        let access = self.access.into_access(&self.options.cluster.urls());
+        access.map(|it| candidates(&self.options, it, operand, typed)).unwrap_or_default()
     }
 }
 

@@ -1,39 +1,12 @@
-//! Commands that describe the command line itself: shell completions and manual pages.
+//! The command `man`, which writes the manual pages.
 
-use std::{
-    fs,
-    io::{self, Write as _},
-    path::PathBuf,
-};
+use std::{fs, io, path::PathBuf};
 
-use clap::{
-    Args, CommandFactory as _,
-    builder::{PossibleValuesParser, TypedValueParser as _},
-};
-use clap_complete::Shell;
+use clap::{Args, CommandFactory as _};
 use clap_mangen::Man;
 
 use super::Cli;
 use crate::{config::check_path, error::Fatal};
-
-/// Options of `completions`.
-#[derive(Debug, Clone, Args)]
-pub struct CompletionsArgs {
-    /// Shell that reads the script.
-    #[arg(value_name = "SHELL", ignore_case = true)]
-    #[arg(value_parser = PossibleValuesParser::new(["bash", "zsh", "fish"])
-        .try_map(|name| name.to_lowercase().parse::<Shell>()))]
-    pub shell: Shell,
-}
-
-impl CompletionsArgs {
-    pub(super) fn run(self) -> Result<(), Fatal> {
-        // The generator panics if it cannot write, so it gets a buffer.
-        let mut script = Vec::new();
-        clap_complete::generate(self.shell, &mut Cli::command(), "metastore", &mut script);
-        printed(io::stdout().write_all(&script))
-    }
-}
 
 /// Options of `man`.
 #[derive(Debug, Clone, Args)]
@@ -59,7 +32,7 @@ impl ManArgs {
 }
 
 /// Accepts a reader that ends early, such as a pager.
-fn printed(outcome: io::Result<()>) -> Result<(), Fatal> {
+pub(super) fn printed(outcome: io::Result<()>) -> Result<(), Fatal> {
     match outcome {
         Err(cause) if cause.kind() != io::ErrorKind::BrokenPipe => {
             let what = format!("cannot write to standard output: {cause}");

@@ -25,7 +25,7 @@ use clap::{
     parser::ValueSource,
 };
 
-use super::{Cli, EtcdArgs, etcd::is_etcd};
+use super::{Cli, EtcdArgs, completion, etcd::is_etcd};
 use crate::error::Fatal;
 
 /// Parsed command line and environment.
@@ -62,7 +62,7 @@ impl From<Fatal> for Refusal {
 
 impl Settings {
     /// Returns the settings of this process. Exits the process where clap does: after `--help`, and
-    /// with exit code 2 after a syntax error.
+    /// with exit code 2 after a syntax error. Also exits after it has answered a shell's completion.
     ///
     /// # Errors
     /// Fails if a value contains quotes, control characters or a comment.
@@ -70,6 +70,9 @@ impl Settings {
         let mut arguments: Vec<_> = std::env::args_os().collect();
         if arguments.first().is_some_and(|program| is_etcd(program)) {
             arguments.insert(1, "etcd".into());
+        }
+        if arguments.get(1).is_some_and(|first| first == completion::CALLBACK) {
+            std::process::exit(i32::from(!completion::answer(&arguments[2..])));
         }
         spell_as_options(&mut arguments);
         // etcd's flags follow Go's rules, so they bypass clap, and so do its variables.

@@ -2,27 +2,30 @@
 
 use std::{fs, time::Instant};
 
-use super::{cluster::Cluster, input::Action, load::Load, member::Member, refused};
+use super::{cluster::Cluster, input::Action, load::Load, member::Member, refused, screen::Screen};
 use crate::error::Fatal;
 
 /// Carries out an action on the member `id`, or on the action's default member.
 pub async fn perform(
     cluster: &mut Cluster,
     load: &Load,
+    screen: &Screen,
     action: Action,
     id: Option<u16>,
 ) -> Result<(), Fatal> {
     cluster.forget_removed().await?;
     load.set_urls(cluster.urls());
     match action {
-        Action::Kill => observe(cluster, load, id, kill).await?,
-        Action::Freeze => observe(cluster, load, id, freeze).await?,
-        Action::Cut => observe(cluster, load, id, cut).await?,
-        Action::Erase => observe(cluster, load, id, erase).await?,
-        Action::Restart => observe(cluster, load, id, restart).await?,
-        Action::Add => observe(cluster, load, id, add).await?,
-        Action::Lead => observe(cluster, load, id, lead).await?,
-        Action::Move => observe(cluster, load, id, async |it, _| take_over(it, load).await).await?,
+        Action::Kill => observe(cluster, load, screen, id, kill).await?,
+        Action::Freeze => observe(cluster, load, screen, id, freeze).await?,
+        Action::Cut => observe(cluster, load, screen, id, cut).await?,
+        Action::Erase => observe(cluster, load, screen, id, erase).await?,
+        Action::Restart => observe(cluster, load, screen, id, restart).await?,
+        Action::Add => observe(cluster, load, screen, id, add).await?,
+        Action::Lead => observe(cluster, load, screen, id, lead).await?,
+        Action::Move => {
+            observe(cluster, load, screen, id, async |it, _| take_over(it, load).await).await?
+        }
         Action::Write => {
             if load.toggle() {
                 load.await_write(cluster.has_majority()).await;
@@ -42,11 +45,13 @@ pub async fn perform(
 async fn observe(
     cluster: &mut Cluster,
     load: &Load,
+    screen: &Screen,
     id: Option<u16>,
     change: impl AsyncFnOnce(&mut Cluster, Option<u16>) -> Result<(), Fatal>,
 ) -> Result<(), Fatal> {
     load.begin_observation();
     let outcome = change(cluster, id).await;
+    screen.set_members(cluster.members.values());
     let can_write = outcome.is_ok() && load.await_write(cluster.has_majority()).await;
     let summary = load.end_observation();
     outcome?;

@@ -251,12 +251,7 @@ impl Cluster {
 
     pub async fn print_status(&self) {
         for (member, status) in self.statuses().await {
-            let state = match member.pid() {
-                None => "down",
-                Some(_) if member.is_frozen => "frozen",
-                Some(_) if member.is_cut() => "cut off",
-                Some(_) => status["role"].as_str().unwrap_or("unknown"),
-            };
+            let state = member.fault().or(status["role"].as_str()).unwrap_or("unknown");
             let pid = member.pid().map_or("-".to_owned(), |pid| pid.to_string());
             say!("member {}  {}  pid {pid:<7}  {state}", member.id, member.url);
         }

@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeSet,
-    mem,
+    fmt, mem,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -28,13 +28,51 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
 /// Number of keys that one request reads back.
 const PAGE_KEYS: usize = 5000;
 
-/// Outcomes of the writes during one action.
-struct Observation {
-    acknowledged: u64,
-    refused: u64,
-    unknown: u64,
-    last_success: Instant,
+/// Outcomes of writes.
+#[derive(Clone, Copy, Default)]
+pub struct Outcomes {
+    pub acknowledged: u64,
+    pub refused: u64,
+    pub unknown: u64,
+    /// Time of the last acknowledged write, or at which the writing began. `None` between writings.
+    waiting_since: Option<Instant>,
     longest_pause: Duration,
+}
+
+impl Outcomes {
+    fn record(&mut self, failure: Option<&Failure>) {
+        let pause = self.waiting_since.map(|since| since.elapsed()).unwrap_or_default();
+        self.longest_pause = self.longest_pause.max(pause);
+        match failure {
+            Some(failure) if failure.is_unknown => self.unknown += 1,
+            Some(_) => self.refused += 1,
+            None => {
+                self.acknowledged += 1;
+                self.waiting_since = Some(Instant::now());
+            }
+        }
+    }
+}
+
+impl fmt::Display for Outcomes {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { acknowledged, refused, unknown, longest_pause, .. } = self;
+        write!(
+            f,
+            "{acknowledged} acknowledged, {refused} refused, {unknown} unknown, longest pause {} ms",
+            longest_pause.as_millis()
+        )
+    }
+}
+
+/// View of the client for the screen.
+pub struct Progress(Arc<Mutex<State>>);
+
+impl Progress {
+    /// Returns the outcomes of all writes so far.
+    pub fn outcomes(&self) -> Outcomes {
+        self.0.lock().total
+    }
 }
 
 #[derive(Default)]
@@ -43,7 +81,9 @@ struct State {
     /// Client URL of the etcd that takes the writes until the move.
     etcd: Option<String>,
     is_steady: bool,
-    observation: Option<Observation>,
+    /// Outcomes during the present action.
+    observation: Option<Outcomes>,
+    total: Outcomes,
     /// Number of the last write that has begun. No write is repeated.
     begun: u64,
     acknowledged: BTreeSet<u64>,
@@ -53,8 +93,10 @@ impl State {
     /// Returns the number and the member's URL for the next write, if one is wanted.
     fn begin(&mut self, failures: usize) -> Option<(u64, String)> {
         if !self.is_steady && self.observation.is_none() {
+            self.total.waiting_since = None;
             return None;
         }
+        self.total.waiting_since.get_or_insert_with(Instant::now);
         self.begun += 1;
         Some((self.begun, self.urls.get(failures.checked_rem(self.urls.len())?)?.clone()))
     }
@@ -63,15 +105,8 @@ impl State {
         if failure.is_none() {
             self.acknowledged.insert(number);
         }
-        let Some(seen) = &mut self.observation else { return };
-        seen.longest_pause = seen.longest_pause.max(seen.last_success.elapsed());
-        match failure {
-            Some(failure) if failure.is_unknown => seen.unknown += 1,
-            Some(_) => seen.refused += 1,
-            None => {
-                seen.acknowledged += 1;
-                seen.last_success = Instant::now();
-            }
+        for outcomes in self.observation.iter_mut().chain([&mut self.total]) {
+            outcomes.record(failure.as_ref());
         }
     }
 }
@@ -115,13 +150,8 @@ impl Load {
     }
 
     pub fn begin_observation(&self) {
-        self.state.lock().observation = Some(Observation {
-            acknowledged: 0,
-            refused: 0,
-            unknown: 0,
-            last_success: Instant::now(),
-            longest_pause: Duration::ZERO,
-        });
+        let begun = Outcomes { waiting_since: Some(Instant::now()), ..Outcomes::default() };
+        self.state.lock().observation = Some(begun);
     }
 
     /// Waits for a write that begins after this call: for an acknowledged one if the cluster has a
@@ -141,14 +171,13 @@ impl Load {
         false
     }
 
-    /// Returns a summary of the writes since the observation began.
-    pub fn end_observation(&self) -> String {
-        let Some(seen) = self.state.lock().observation.take() else { return String::new() };
-        let Observation { acknowledged, refused, unknown, longest_pause, .. } = seen;
-        let pause = longest_pause.as_millis();
-        format!(
-            "{acknowledged} acknowledged, {refused} refused, {unknown} unknown, longest pause {pause} ms"
-        )
+    /// Returns the outcomes of the writes since the observation began.
+    pub fn end_observation(&self) -> Outcomes {
+        self.state.lock().observation.take().unwrap_or_default()
+    }
+
+    pub fn progress(&self) -> Progress {
+        Progress(Arc::clone(&self.state))
     }
 
     /// Stops writing. Returns the numbers of all acknowledged writes.

@@ -58,6 +58,15 @@ impl Member {
         self.is_running() && !self.is_cut()
     }
 
+    /// Returns what keeps the member from taking part.
+    pub fn fault(&self) -> Option<&'static str> {
+        match self.child {
+            None => Some("down"),
+            Some(_) if self.is_frozen => Some("frozen"),
+            Some(_) => self.is_cut().then_some("cut off"),
+        }
+    }
+
     /// Fails if a port is taken. Another program's answers would otherwise pass for the member's.
     pub fn check_ports(&self) -> Result<(), Fatal> {
         for port in self.ports {

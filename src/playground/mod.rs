@@ -11,13 +11,13 @@
 //! | `etcd` | a real etcd to move from |
 //! | `input`, `actions` | keys and lines; their effects |
 //! | `load`, `http` | the writing client and the final count; requests |
+//! | `screen` | the output, and its live part on a terminal |
 
-/// Prints a line. A closed output must not keep the playground from stopping its members.
+/// Prints a line, above the live screen if there is one.
 macro_rules! say {
-    ($($text:tt)*) => {{
-        use std::io::Write as _;
-        let _unheard = writeln!(std::io::stdout(), $($text)*);
-    }};
+    ($($text:tt)*) => {
+        $crate::playground::screen::print(&format!($($text)*))
+    };
 }
 
 mod actions;
@@ -29,6 +29,7 @@ mod layout;
 mod load;
 mod member;
 mod relay;
+mod screen;
 
 use std::{
     fmt::Display,
@@ -45,6 +46,7 @@ use etcd::Etcd;
 use input::{Action, Input};
 use layout::Layout;
 use load::Load;
+use screen::Screen;
 
 /// Maximum number of members, and the highest id: one digit selects a member.
 pub const MAX_MEMBERS: u16 = 9;
@@ -120,8 +122,10 @@ async fn play(cluster: &mut Cluster, load: &Load) -> Result<(), Fatal> {
     print_first_commands(cluster);
     input.print_help();
     say!("\nready: {} of {} members run", cluster.running().count(), cluster.members.len());
+    let screen = Screen::open(input.has_keys(), cluster.http.clone(), load.progress());
     let mut polled = Instant::now();
     loop {
+        screen.set_members(cluster.members.values());
         let command = tokio::select! {
             command = input.next() => Some(command),
             () = sleep(POLL) => None,
@@ -140,7 +144,7 @@ async fn play(cluster: &mut Cluster, load: &Load) -> Result<(), Fatal> {
                 input.print_help();
                 Ok(())
             }
-            Some(Ok((action, id))) => actions::perform(cluster, load, action, id).await,
+            Some(Ok((action, id))) => actions::perform(cluster, load, &screen, action, id).await,
             Some(Err(mistake)) => Err(mistake),
         };
         match outcome {

@@ -1,8 +1,11 @@
 //! `diff`, and the differences of values that `log -p` shows too.
 
-use std::time::Duration;
+use std::{borrow::Cow, time::Duration};
 
-use metastore_client::time::Moment;
+use metastore_client::{
+    kubernetes::{Object, Secrets},
+    time::Moment,
+};
 use metastore_proto::mvccpb::KeyValue;
 use serde_json::json;
 use similar::TextDiff;
@@ -14,6 +17,7 @@ use crate::{
     history::scan_past,
     json,
     output::{Output, shown},
+    pretty::SecretsOption,
     scan::{Span, Versions},
 };
 
@@ -33,6 +37,8 @@ pub struct Diff {
     /// Compare only the key PREFIX itself.
     #[arg(long, requires = "prefix")]
     exact: bool,
+    #[command(flatten)]
+    secrets: SecretsOption,
 }
 
 impl Diff {
@@ -49,7 +55,7 @@ impl Diff {
         let mut versions = Versions::new(client, old, new).await?;
         while let Some((old, new)) = versions.next().await? {
             if old.as_ref().map(|kv| &kv.value) != new.as_ref().map(|kv| &kv.value) {
-                print_key(out, old.as_ref(), new.as_ref())?;
+                print_key(out, old.as_ref(), new.as_ref(), self.secrets.secrets())?;
             }
         }
         Ok(())
@@ -57,7 +63,12 @@ impl Diff {
 }
 
 /// Prints a key that differs, as `diff -u` prints a file.
-fn print_key(out: &mut Output, old: Option<&KeyValue>, new: Option<&KeyValue>) -> Result<()> {
+fn print_key(
+    out: &mut Output,
+    old: Option<&KeyValue>,
+    new: Option<&KeyValue>,
+    secrets: Secrets,
+) -> Result<()> {
     let Some(KeyValue { key, .. }) = new.or(old) else { return Ok(()) };
     if out.is_json {
         let mut object = match new {
@@ -73,17 +84,27 @@ fn print_key(out: &mut Output, old: Option<&KeyValue>, new: Option<&KeyValue>) -
         let state = side.map_or("absent".into(), |kv| format!("revision {}", kv.mod_revision));
         out.line(&format!("{mark} {} ({state})", shown(key)))?;
     }
-    print_values(out, old, new)
+    print_values(out, old, new, secrets)
 }
 
-/// Prints the lines in which two values differ, with three lines around them.
+/// Prints the lines in which two values differ, with three lines around them. Objects of Kubernetes
+/// are compared as YAML.
 pub fn print_values(
     out: &mut Output,
     old: Option<&KeyValue>,
     new: Option<&KeyValue>,
+    secrets: Secrets,
 ) -> Result<()> {
-    let [old, new] = [old, new].map(|side| side.map_or(&[][..], |kv| &kv.value));
-    lines(old, new).iter().try_for_each(|line| out.line(line))
+    let stored = [old, new].map(|side| side.map_or(&[][..], |kv| &kv.value));
+    let [old, new] = stored.map(|value| match Object::decode(value, secrets) {
+        Some(object) => Cow::Owned(object.to_yaml().into_bytes()),
+        None => Cow::Borrowed(value),
+    });
+    if old == new && stored[0] != stored[1] {
+        return out
+            .line("only the encoding, managedFields or masked data differ; see --show-secrets");
+    }
+    lines(&old, &new).iter().try_for_each(|line| out.line(line))
 }
 
 fn lines(old: &[u8], new: &[u8]) -> Vec<String> {

@@ -1,6 +1,9 @@
 //! `log` and `revert`, which work back to the last compaction.
 
-use metastore_client::time::{Moment, Time, local, now_ms};
+use metastore_client::{
+    kubernetes::Object,
+    time::{Moment, Time, local, now_ms},
+};
 use metastore_proto::{
     Stamp,
     mvccpb::{Event, KeyValue, event::EventType},
@@ -13,8 +16,9 @@ use crate::{
     diff,
     error::{Error, Result},
     leased::{LeaseGuard, LeaseRule},
-    output::{Output, keys, note, shown},
+    output::{Output, keys, note, shown, word},
     plan::{Consent, Plan},
+    pretty::SecretsOption,
     quantity::parse_count,
     scan::{Scan, Span, Versions},
     spool::Spool,
@@ -57,6 +61,8 @@ pub struct Log {
     /// Show how each value has changed.
     #[arg(short, long)]
     patch: bool,
+    #[command(flatten)]
+    secrets: SecretsOption,
 }
 
 /// Change of a key, as it waits to be shown.
@@ -150,16 +156,21 @@ impl Log {
             return out.json(&event_json(event, stamp.as_ref()));
         }
         let [time, author] = times::columns(stamp.as_ref());
-        out.line(&format!("{} {time} {author} {}", changed_at(event), event_text(event, WIDTH)))?;
+        let secrets = self.secrets.secrets();
+        let after = event.kv.as_ref().filter(|_| event.r#type() == EventType::Put);
+        let summary = match after.and_then(|kv| Some((kv, Object::decode(&kv.value, secrets)?))) {
+            Some((kv, object)) => format!("put {} {}", word(&kv.key), object.title()),
+            None => event_text(event, WIDTH),
+        };
+        out.line(&format!("{} {time} {author} {summary}", changed_at(event)))?;
         if !self.patch {
             return Ok(());
         }
         let before = event.prev_kv.as_ref();
-        let after = event.kv.as_ref().filter(|_| event.r#type() == EventType::Put);
         if before.is_none() && after.is_none_or(|kv| kv.version > 1) {
             return out.line("the previous value has been compacted");
         }
-        diff::print_values(out, before, after)
+        diff::print_values(out, before, after, secrets)
     }
 }
 

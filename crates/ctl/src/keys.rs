@@ -21,6 +21,7 @@ use crate::{
     error::{Error, Exit, Result, local},
     json, lease,
     output::{Output, confirm, is_interactive, keys, shown},
+    pretty::{self, SecretsOption},
     scan::{Scan, Span, revision_of},
     txn::{guarded, unchanged},
 };
@@ -36,6 +37,11 @@ pub struct Get {
     /// Print all keys that begin with KEY: a line with the key, then a line with its value.
     #[arg(long)]
     prefix: bool,
+    /// Show values for people: objects of Kubernetes as YAML, and JSON indented.
+    #[arg(long)]
+    pretty: bool,
+    #[command(flatten)]
+    secrets: SecretsOption,
     #[command(flatten)]
     view: ViewOptions,
 }
@@ -54,6 +60,9 @@ impl Get {
             }
             None => missing_key(&key),
         })?;
+        if self.pretty {
+            return pretty::print(out, &kv, self.secrets.secrets());
+        }
         if out.is_json {
             return out.json(&json::pair(&kv));
         }
@@ -67,10 +76,14 @@ impl Get {
     async fn print_all(self, client: &mut Client, view: View, out: &mut Output) -> Result<()> {
         let mut scan = Scan::new(client, Span::prefix(&self.name.0), view).await?;
         while let Some(kv) = scan.next(client).await? {
-            if out.is_json {
+            if !out.is_json {
+                out.line(&shown(&kv.key))?;
+            }
+            if self.pretty {
+                pretty::print(out, &kv, self.secrets.secrets())?;
+            } else if out.is_json {
                 out.json(&json::pair(&kv))?;
             } else {
-                out.line(&shown(&kv.key))?;
                 out.line(&shown(&kv.value))?;
             }
         }

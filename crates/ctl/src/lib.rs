@@ -7,6 +7,7 @@
 
 mod args;
 mod client;
+mod completion;
 mod diff;
 mod edit;
 mod help;
@@ -20,8 +21,10 @@ mod listing;
 mod lock;
 mod maintenance;
 mod members;
+mod monitor;
 mod output;
 mod plan;
+mod pretty;
 mod promote;
 mod scan;
 mod spool;
@@ -34,8 +37,10 @@ mod watch;
 
 pub use metastore_client::quantity;
 use metastore_client::{Access, error};
+use tokio::runtime::{Builder, Runtime};
 
 pub use args::{ClusterOption, DEFAULT_ENDPOINT, FormatOption, Options, Raw, takes_raw_operands};
+pub use completion::Operand;
 pub use error::{Error, Exit};
 pub use help::with_help;
 pub use listing::export_line;
@@ -82,7 +87,7 @@ pub enum Command {
     #[command(subcommand)]
     Lease(lease::Lease),
     /// Show all members; fails without a majority or with an alarm.
-    Status,
+    Status(status::Status),
     /// Check that every endpoint serves linearizable reads.
     Health,
     /// Run `health` or `status` under etcdctl's names for them.
@@ -124,13 +129,7 @@ impl Command {
     /// # Errors
     /// Returns the exit code and the message of a command that did not run to a good end.
     pub fn run(self, options: &Options, access: Access) -> Result<()> {
-        // The worker serves the connections while this thread waits for a pipe or a person.
-        let mut runtime = tokio::runtime::Builder::new_multi_thread();
-        let runtime = runtime.worker_threads(1).enable_all().build();
-        let runtime = runtime.map_err(local("start a thread"))?;
-        let client =
-            metastore_client::Client::new(&options.cluster.urls(), access, options.timeout)?;
-        let mut client = Client(client);
+        let (runtime, mut client) = start(options, access)?;
         let mut out = Output::new(options.format.output);
         let outcome = runtime.block_on(Box::pin(self.dispatch(&mut client, &mut out)));
         // A name lookup that hangs must not delay the exit.
@@ -159,7 +158,7 @@ impl Command {
             Self::Import(command) => command.run(client, out).await,
             Self::Lock(command) => command.run(&mut client.fork()).await,
             Self::Lease(command) => command.run(client, out).await,
-            Self::Status => status::status(client, out).await,
+            Self::Status(command) => command.run(client, out).await,
             Self::Health => status::health(client, out).await,
             Self::Endpoint(command) => command.run(client, out).await,
             Self::Member(command) => command.run(client, out).await,
@@ -175,6 +174,23 @@ impl Command {
             Self::Auth(command) => command.run(client, out).await,
         }
     }
+}
+
+/// Returns the keys or members that begin with `typed`; none if the cluster does not answer in time.
+pub fn candidates(options: &Options, access: Access, operand: Operand, typed: &str) -> Vec<String> {
+    let Ok((runtime, mut client)) = start(options, access) else { return Vec::new() };
+    let asking = Box::pin(completion::candidates(&mut client, operand, typed));
+    let found = runtime.block_on(async { tokio::time::timeout(options.timeout, asking).await });
+    runtime.shutdown_background();
+    found.ok().and_then(Result::ok).unwrap_or_default()
+}
+
+fn start(options: &Options, access: Access) -> Result<(Runtime, Client)> {
+    // The worker serves the connections while this thread waits for a pipe or a person.
+    let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build();
+    let runtime = runtime.map_err(local("start a thread"))?;
+    let client = metastore_client::Client::new(&options.cluster.urls(), access, options.timeout)?;
+    Ok((runtime, Client(client)))
 }
 
 /// Returns the settings of property tests, which repeat the same cases in every run.

@@ -54,20 +54,26 @@ impl Output {
         if self.is_json {
             return rows.iter().try_for_each(|row| self.json(row));
         }
-        let mut lines: Vec<Vec<_>> = vec![columns.iter().map(|name| name.to_uppercase()).collect()];
-        lines.extend(rows.iter().map(|row| columns.iter().map(|name| cell(&row[name])).collect()));
-        let width = |at: usize| lines.iter().map(|line| line[at].chars().count()).max();
-        // One long cell does not widen all lines.
-        let widths: Vec<_> = (0..columns.len()).map(|at| width(at).unwrap_or(0).min(60)).collect();
-        lines.iter().try_for_each(|line| {
-            let cells = line.iter().zip(&widths).map(|(cell, &width)| format!("{cell:width$}"));
-            self.line(cells.collect::<Vec<_>>().join("  ").trim_end())
-        })
+        table_lines(columns, rows).iter().try_for_each(|line| self.line(line))
     }
 
     pub fn flush(&mut self) -> Result<()> {
         self.writer.flush().map_err(unwritten)
     }
+}
+
+/// Returns some fields of objects as aligned columns, below their names.
+pub fn table_lines(columns: &[&str], rows: &[Value]) -> Vec<String> {
+    let mut lines: Vec<Vec<_>> = vec![columns.iter().map(|name| name.to_uppercase()).collect()];
+    lines.extend(rows.iter().map(|row| columns.iter().map(|name| cell(&row[name])).collect()));
+    let width = |at: usize| lines.iter().map(|line| line[at].chars().count()).max();
+    // One long cell does not widen all lines.
+    let widths: Vec<_> = (0..columns.len()).map(|at| width(at).unwrap_or(0).min(60)).collect();
+    let align = |line: &Vec<String>| {
+        let cells = line.iter().zip(&widths).map(|(cell, &width)| format!("{cell:width$}"));
+        cells.collect::<Vec<_>>().join("  ").trim_end().to_owned()
+    };
+    lines.iter().map(align).collect()
 }
 
 /// Returns an object as one line, which commands no terminal.
@@ -80,7 +86,8 @@ pub fn json_line(object: &Value) -> String {
     harmless(&format!("{{{}}}", fields.collect::<Vec<_>>().join(",")))
 }
 
-fn unwritten(cause: io::Error) -> Error {
+/// Returns the error for standard output. A reader that has left is no failure.
+pub fn unwritten(cause: io::Error) -> Error {
     match cause.kind() {
         io::ErrorKind::BrokenPipe => Error::silent(0),
         _ => local("write the output")(cause),

@@ -15,6 +15,7 @@ use crate::{
     error::{Error, Result},
     maintenance::{alarm_name, alarms},
     members::{self, id_text},
+    monitor,
     output::{Output, note},
     scan::Span,
 };
@@ -28,7 +29,20 @@ const DAY_SECONDS: i64 = 24 * 60 * 60;
 const EXPIRY_WARNING_SECONDS: i64 = 30 * DAY_SECONDS;
 
 /// Maximum time for a single member to report its state.
-const PROBE: Duration = Duration::from_secs(3);
+pub const PROBE: Duration = Duration::from_secs(3);
+
+#[derive(Debug, Clone, clap::Args)]
+pub struct Status {
+    /// Keep showing it: as a live screen on a terminal, else as a line every second.
+    #[arg(long)]
+    watch: bool,
+}
+
+impl Status {
+    pub(crate) async fn run(self, client: &mut Client, out: &mut Output) -> Result<()> {
+        if self.watch { monitor::watch(client, out).await } else { status(client, out).await }
+    }
+}
 
 #[derive(Debug, Clone, clap::Subcommand)]
 pub enum Endpoint {
@@ -77,19 +91,8 @@ pub async fn of_member(client: &Client, member: &Member) -> Option<(Client, Stat
     probes.filter_map(std::future::ready).next().await
 }
 
-pub async fn status(client: &mut Client, out: &mut Output) -> Result<()> {
-    let members = members::list(client, Mode::Local).await?;
-    // Members that answer may still be cut off from each other, so a read decides.
-    let mut reader = client.fork();
-    let majority = serves(&mut reader);
-    let rows = async {
-        match reported(client, &members).await {
-            Some(rows) => Ok(rows),
-            None => collected(client, &members).await,
-        }
-    };
-    let mut rows = rows.await?;
-    let is_up = |row: &Value| !row["version"].is_null();
+async fn status(client: &mut Client, out: &mut Output) -> Result<()> {
+    let mut rows = rows(client).await?;
     let is_led = rows.iter().any(|row| row["role"] == "leader");
     let has_alarm = rows.iter().any(|row| !row["alarms"][0].is_null());
     let up = format!(
@@ -97,26 +100,51 @@ pub async fn status(client: &mut Client, out: &mut Output) -> Result<()> {
         rows.iter().filter(|row| is_up(row)).count(),
         rows.len()
     );
-    for row in rows.iter_mut().filter(|_| !out.is_json) {
-        let size = row["db_size_bytes"].as_u64().map(|bytes| HumanBytes(bytes).to_string());
-        row["size"] = size.map(|size| size.replace(' ', "")).into();
-        row["uptime"] = row["uptime_s"].as_u64().map(uptime).into();
-        row["expires"] = certificates(row).filter_map(seconds_left).min().map(time_left).into();
-    }
+    rows.iter_mut().filter(|_| !out.is_json).for_each(add_readable_cells);
     let has_tls = rows.iter().any(|row| certificates(row).next().is_some());
     let columns: Vec<_> = COLUMNS.into_iter().chain(has_tls.then_some("expires")).collect();
     let printed = out.table(&columns, &rows).and_then(|()| out.flush());
+    rows.iter().filter_map(absence).for_each(|absence| note(&absence));
     rows.iter().for_each(warn_of_expiry);
     if has_alarm {
         let remedy = "remove its cause, then run `metastore alarm disarm`";
         return Err(Error::failed("an alarm is raised", remedy));
     }
     let patience = if is_led { client.timeout } else { PROBE };
-    if !matches!(timeout(patience, majority).await, Ok(Ok(()))) {
+    // Members that answer may still be cut off from each other, so a read decides.
+    if !matches!(timeout(patience, serves(&mut client.fork())).await, Ok(Ok(()))) {
         let remedy = "start the members that are down, or check the network between them";
         return Err(Error::failed(format!("there is no working majority ({up})"), remedy));
     }
     printed
+}
+
+/// Returns the state of each member.
+pub async fn rows(client: &mut Client) -> Result<Vec<Value>> {
+    let members = members::list(client, Mode::Local).await?;
+    match reported(client, &members).await {
+        Some(rows) => Ok(rows),
+        None => collected(client, &members).await,
+    }
+}
+
+pub fn is_up(row: &Value) -> bool {
+    !row["version"].is_null()
+}
+
+/// Adds the columns that show bytes and seconds with their units.
+pub fn add_readable_cells(row: &mut Value) {
+    let size = row["db_size_bytes"].as_u64().map(|bytes| HumanBytes(bytes).to_string());
+    row["size"] = size.map(|size| size.replace(' ', "")).into();
+    row["uptime"] = row["uptime_s"].as_u64().map(uptime).into();
+    row["expires"] = certificates(row).filter_map(seconds_left).min().map(time_left).into();
+}
+
+/// Returns since when a member is silent, the likely cause and the remedy, if the server names them.
+pub fn absence(row: &Value) -> Option<String> {
+    let [id, cause, remedy] = ["id", "cause", "remedy"].map(|field| row[field].as_str());
+    let since = row["silent_s"].as_u64().map(|seconds| format!(" for {}", uptime(seconds)));
+    Some(format!("member {} is silent{}: {}; {}", id?, since.unwrap_or_default(), cause?, remedy?))
 }
 
 /// Returns the rows from `GET /-/cluster`, which etcd lacks.
@@ -127,14 +155,24 @@ async fn reported(client: &mut Client, members: &[Member]) -> Option<Vec<Value>>
     let row = |member: &Value| {
         let id = member["id"].as_u64().or_else(|| member["id"].as_str()?.parse().ok())?;
         let name = members.iter().find(|known| known.id == id).map(|known| &known.name);
-        Some(json!({
+        let mut row = json!({
             "id": id_text(id), "name": name, "url": member["client_url"],
             "role": member[if member["state"] == "up" { "role" } else { "state" }],
             "behind": member["lag"], "db_size_bytes": member["db_size_bytes"],
             "version": member["version"], "uptime_s": member["uptime_s"],
             "revision": member["revision"], "alarms": member["alarms"],
             "certificates": member["certificates"],
-        }))
+        });
+        // A leader that was frozen or cut off does not know of its successor at once.
+        let has_successor = cluster["leader_id"] != 0 && cluster["leader_id"] != member["id"];
+        if row["role"] == "leader" && has_successor {
+            row["role"] = "deposed".into();
+        }
+        for field in ["silent_s", "cause", "remedy"].into_iter().filter(|it| !member[it].is_null())
+        {
+            row[field] = member[field].clone();
+        }
+        Some(row)
     };
     cluster["members"].as_array()?.iter().map(row).collect()
 }
@@ -225,7 +263,7 @@ fn uptime(seconds: u64) -> String {
 }
 
 /// Checks that a linearizable read succeeds.
-async fn serves(client: &mut Client) -> Result<()> {
+pub async fn serves(client: &mut Client) -> Result<()> {
     match client.revision(&Span::key("health".into()), View::default()).await {
         // Every user may read the members, also where the keys are those of another cluster.
         Err(error) if error.says("permission denied") || error.says("read-only") => {
