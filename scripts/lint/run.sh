@@ -6,7 +6,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 
 exempt=scripts/lint/exempt.txt
 # Lower this number with each line that leaves the list. It never rises.
-exempt_count=40
+exempt_count=29
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/metastore/lint
 ruff_version=0.17.8
 mypy_version=2.5.0

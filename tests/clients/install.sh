@@ -22,6 +22,7 @@ if [ ! -d node_modules/etcd3 ] || ! cmp -s "$here/package.json" package.json; th
     npm install --silent --no-audit --no-fund
 fi
 cp "$here/client.py" "$here/gateway_client.py" "$here/client.js" "$here"/page*.mjs .
+cp -R "$here/kubernetes" .
 for conda in micromamba mamba conda; do
     if [ ! -x seaweedfs/bin/weed ] && command -v $conda >/dev/null; then
         $conda create --yes --quiet --prefix "$PWD/seaweedfs" --override-channels \

@@ -4,66 +4,34 @@
 // docs/web-page.md describes the variables PAGE_KEYS, PAGE_SHOTS and PAGE_SOURCES.
 
 import assert from "node:assert/strict";
-import { serveSources, startBrowser, startPlayground } from "./page_setup.mjs";
-
-const { PAGE_KEYS = 100_000, PAGE_SHOTS, PAGE_SOURCES } = process.env;
-const { members, stop } = await startPlayground(process.argv[2]);
-const [{ url }] = members;
-const browser = await startBrowser(process.argv[3]);
-const context = await browser.newContext({ viewport: { width: 1180, height: 720 } });
-if (PAGE_SOURCES) await serveSources(context, PAGE_SOURCES);
-const page = await context.newPage();
-
-/** Uncaught errors, violations of the policy, and requests to other hosts. */
-const faults = [];
-page.on("pageerror", (error) => faults.push(error.stack));
-page.on(
-  "console",
-  (line) => /Security Policy|Trusted/.test(line.text()) && faults.push(line.text()),
-);
-page.on("request", (sent) => new URL(sent.url()).origin === url || faults.push(sent.url()));
-
-/** Headers of the test's own requests. They hold root's token once users are turned on. */
-const headers = {};
-
-async function send(method, path, body) {
-  const response = await fetch(`${url}/${path}`, { method, body, headers });
-  const bytes = Buffer.from(await response.arrayBuffer());
-  assert(response.ok, `${method} ${path}: ${bytes.subarray(0, 200)}`);
-  return bytes;
-}
-
-const put = (path, value) => send("PUT", path, value);
-const get = async (path) => String(await send("GET", path));
-const post = (path, body) => send("POST", path, JSON.stringify(body));
-const role = (kind, name) => page.getByRole(kind, { name, exact: true });
-const click = (name) => role("button", name).first().click();
-const see = (selector, hasText) => page.locator(selector, { hasText }).first().waitFor();
-const visit = (hash) => page.goto(`${url}/-/ui#${hash}`);
-const config = (pool) => JSON.stringify({ host: "db.internal", pool, tls: true }, null, 2);
-
-/** Writes numbered keys, a hundred in each revision. */
-async function putMany(prefix, total) {
-  let next = 0;
-  const operation = () => ({ put: { key: prefix + String(next++).padStart(7, "0"), value: "v" } });
-  const writer = async () => {
-    while (next < total) await post("-/txn", { then: Array.from({ length: 100 }, operation) });
-  };
-  await Promise.all(Array.from({ length: 8 }, writer));
-}
-
-/** Confirms the write in the dialog, and waits until the key is shown again. */
-async function confirm(name) {
-  await page.locator("#dialog").getByRole("button", { name, exact: true }).click();
-  await page.locator("#dialog").waitFor({ state: "hidden" });
-  await see("#detail h3", "History");
-}
-
-async function edit(value) {
-  await click("Edit");
-  await role("textbox", "Value").fill(value);
-  await click("Review changes");
-}
+import {
+  PAGE_KEYS,
+  PAGE_SOURCES,
+  browser,
+  click,
+  config,
+  confirm,
+  context,
+  edit,
+  faults,
+  get,
+  headers,
+  look,
+  members,
+  page,
+  post,
+  put,
+  putMany,
+  role,
+  see,
+  send,
+  stop,
+  url,
+  visit,
+} from "./page_driver.mjs";
+import { folderSteps } from "./page_folders.mjs";
+import { serverSteps } from "./page_servers.mjs";
+import { valueSteps } from "./page_values.mjs";
 
 /** Edits a new key and clicks Save. Returns the write, which is held back on its way. */
 async function holdSave(key) {
@@ -80,22 +48,6 @@ async function holdSave(key) {
   return write;
 }
 
-/** Checks that the view fits 380 pixels. Takes its screenshots if they are wanted. */
-async function look(name) {
-  const shoot = async (suffix, colorScheme) => {
-    if (!PAGE_SHOTS) return;
-    await page.emulateMedia({ colorScheme });
-    await page.screenshot({ path: `${PAGE_SHOTS}/${name}-${suffix}.png` });
-  };
-  await shoot("dark", "dark");
-  await shoot("light", "light");
-  const wide = page.viewportSize();
-  await page.setViewportSize({ ...wide, width: 380 });
-  await shoot("narrow", "light");
-  assert.equal(await page.evaluate(() => document.documentElement.scrollWidth), 380);
-  await page.setViewportSize(wide);
-}
-
 async function showsTheCluster() {
   await page.goto(PAGE_SOURCES ? `${url}/-/ui` : url);
   await see("#health", "Healthy: 3 of 3");
@@ -106,6 +58,9 @@ async function showsTheCluster() {
     assert(writes++ < 5000, "no rates are shown");
     await put("jobs/last", "done");
   }
+  await see("#store", /Keys[1-9][\d,]+Size[\d.]+ [KM]iBQuotanoneLast back-upnot set up/);
+  await see("#rates .scale", /^[125][\d,]*0$/);
+  await see("#rates .times", /\d:\d\d:\d\d.*\d:\d\d:\d\d/);
   await look("cluster");
 }
 
@@ -140,8 +95,8 @@ async function editsAfterShowingTheDifference() {
   assert.equal(await get("config/database"), config(10));
   await confirm("Save");
   assert.equal(await get("config/database"), config(20));
-  await see("#detail li", /version 1, \d+:\d\d:\d\d/);
-  await see("#detail dl", /Changed\d+:\d\d:\d\d/);
+  await see("#detail li", /version 1, .*\d:\d\d:\d\d/);
+  await see("#detail dl", /Changed.*\d:\d\d:\d\d/);
   await look("keys");
 }
 
@@ -328,9 +283,33 @@ async function watchesChanges() {
   await see("#events tr:first-child", "delete");
   await see("#events tr:nth-child(2)", "during the pause");
   await look("live");
+  await keepsTheEndOfALongKey();
   await role("searchbox", "Filter").fill("JOBS/2");
   assert.equal(await page.locator("#events tr").count(), 1);
   await role("searchbox", "Filter").fill("");
+}
+
+async function keepsTheEndOfALongKey() {
+  await put("registry/leases/kube-node-lease/worker-pool-7/node-17.", "x");
+  await see("#events tr:first-child", "node-17");
+  const wide = page.viewportSize();
+  await page.setViewportSize({ ...wide, width: 380 });
+  const isVisible = await page
+    .locator("#events a")
+    .first()
+    .evaluate((anchor) => {
+      const cell = anchor.parentNode.getBoundingClientRect();
+      return [0, anchor.text.length - 1].map((at) => {
+        const range = new Range();
+        range.setStart(anchor.firstChild, at);
+        range.setEnd(anchor.firstChild, at + 1);
+        const { left, right } = range.getBoundingClientRect();
+        return left >= cell.left && right <= cell.right;
+      });
+    });
+  assert.deepEqual(isVisible, [false, true]);
+  await page.setViewportSize(wide);
+  await look("live-long");
 }
 
 async function staysSmallUnderAFloodOfChanges() {
@@ -341,7 +320,7 @@ async function staysSmallUnderAFloodOfChanges() {
     await devtools.send("HeapProfiler.collectGarbage");
     return (await devtools.send("Runtime.getHeapUsage")).usedSize;
   };
-  const [before, after] = [await heapAfter(1000, "1,003"), await heapAfter(20_000, "21,003")];
+  const [before, after] = [await heapAfter(1000, "1,004"), await heapAfter(20_000, "21,004")];
   console.log(`heap: ${before} bytes, then ${after}`);
   assert(after - before < 500_000);
   assert.equal(await page.locator("#events tr").count(), 100);
@@ -376,7 +355,10 @@ async function signsInAndShowsPermissions() {
   await see("#detail", "read only");
   await see("#curl", "curl -u ada ");
   await see("#tree", "jobs/");
-  assert.deepEqual(await page.locator("#tree .entry").allTextContents(), ["config/", "jobs/"]);
+  assert.deepEqual(await page.locator("#tree > ul > li > .entry").allTextContents(), [
+    "config/",
+    "jobs/",
+  ]);
   await visit("keys/jobs/2");
   await edit("by ada");
   await confirm("Save");
@@ -433,6 +415,14 @@ async function showsDeadMembers() {
   process.kill(members[2].pid, "SIGKILL");
   await role("article", `Member ${members[2].id}`).getByText("unreachable").waitFor();
   await see("#health", "Degraded: 2 of 3");
+  const card = page.locator(".unreachable");
+  for (let writes = 0; !/Silent for ([6-9]|\d\d) s/.test(await card.innerText()); writes++) {
+    assert(writes < 50_000, "the time of the silence does not grow");
+    // The writes give the charts something to show. One may meet the change of the leader.
+    await put("jobs/last", "done").catch(() => {});
+  }
+  await see(".unreachable", /since .*\d:\d\d.*process does not run.*Remedy: .*start it/);
+  assert.doesNotMatch(await page.locator(".unreachable").innerText(), /os error|tcp/);
   await look("degraded");
   process.kill(members[1].pid, "SIGKILL");
   await see("#health", "No majority");
@@ -455,6 +445,9 @@ try {
     treatsOddKeysAndMarkupAsText,
     quotesKeysInCurlCommands,
     handlesALargeValue,
+    ...valueSteps,
+    ...folderSteps,
+    ...serverSteps,
     watchesChanges,
     staysSmallUnderAFloodOfChanges,
     signsInAndShowsPermissions,

@@ -36,6 +36,29 @@ export async function startPlayground(program) {
   throw new Error("the playground does not start");
 }
 
+/** Starts a cluster of one in `dir`. Returns its port, and a function that ends it. */
+export async function startMember(program, dir, options) {
+  // A member whose ports are taken ends at once.
+  for (let attempt = 0; attempt < 5; attempt++) {
+    const port = randomInt(9000, 10_000);
+    const place = ["--port", port, "--cluster", `http://127.0.0.1:${port + 1}`, "--data-dir", port];
+    const child = spawn(program, [...place, ...options], {
+      cwd: dir,
+      stdio: ["ignore", "ignore", "pipe"],
+    });
+    const ended = once(child, "exit");
+    process.on("exit", () => child.kill("SIGKILL"));
+    const stop = () => child.kill("SIGKILL") && ended;
+    for await (const line of createInterface(child.stderr)) {
+      if (!line.includes("became leader")) continue;
+      // The member would wait for a reader of its log.
+      setImmediate(() => child.stderr.resume());
+      return { port, stop };
+    }
+  }
+  throw new Error("the member does not start");
+}
+
 export function startBrowser(executablePath) {
   // Playwright itself turns off background networking, updates and sync.
   return chromium.launch({ executablePath, args: ["--disable-gpu", "--disable-quic"] });

@@ -16,7 +16,7 @@ async function request(path, { accept = [], token = session.token, ...options } 
     response = await fetch(location.origin + path, { ...options, headers, cache: "no-store" });
   } catch (error) {
     if (error.name === "AbortError") throw error;
-    const isWrite = ["PUT", "DELETE"].includes(options.method);
+    const isWrite = options.isWrite ?? ["PUT", "DELETE"].includes(options.method);
     throw new Error(
       `${location.host} does not answer.${isWrite ? " The outcome is unknown." : ""}`,
     );
@@ -74,7 +74,8 @@ function parseLine(text) {
 /** Returns a request as a curl command. It names the user, never the token. */
 function curl(path, ...options) {
   const quote = (word) => (/^[\w./:@-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`);
-  const user = session.user ? ["-u", session.user] : [];
+  const byCertificate = session.user ? ["--cert", "client.crt", "--key", "client.key"] : [];
+  const user = session.token ? ["-u", session.user] : byCertificate;
   return ["curl", ...user, ...options, location.origin + path].map(quote).join(" ");
 }
 
@@ -91,28 +92,37 @@ function askToSignIn() {
   $("login").showModal();
 }
 
-/** Gets a token, and the permissions of the user's roles. */
+/** Gets a token for a password, and acts as its user from then on. */
 async function signIn(name, password) {
-  const call = (path, body, token) =>
-    requestJson(`/v3/auth/${path}`, { method: "POST", body: JSON.stringify(body), token });
-  const { token } = await call("authenticate", { name, password }, null);
-  const { roles = [] } = await call("user/get", { name }, token);
-  let grants = null;
-  if (!roles.includes("root")) {
-    const answers = await Promise.all(roles.map((role) => call("role/get", { role }, token)));
-    grants = answers.flatMap((answer) => answer.perm ?? []).map(toGrant);
-  }
-  set(session, { user: name, token, roles, grants });
-  set($("account"), { textContent: name, onclick: showAccount });
+  const body = JSON.stringify({ name, password });
+  const { token } = await requestJson("/v3/auth/authenticate", {
+    method: "POST",
+    body,
+    token: null,
+  });
+  await identify(token);
 }
 
-/** Converts a permission of etcd's API. `prefix` is null unless its range is that of a prefix. */
-function toGrant({ permType = "READ", key = "", range_end = "" }) {
-  const [first, end] = [atob(key), atob(range_end)];
+/** Asks who the sender of a token is. Without a token, the browser's certificate may name a user. */
+async function identify(token) {
+  const { name, roles, permissions } = await requestJson("/-/user", { token });
+  if (name === null) return;
+  // A certificate may only open the port.
+  if (!token && !roles.length) return askToSignIn();
+  const grants = roles.includes("root") ? null : permissions.map(toGrant);
+  set(session, { user: name, token, roles, grants });
+  set($("account"), { hidden: false, textContent: name, onclick: showAccount });
+  $("new-key").hidden = grants?.every((grant) => !grant.writes) ?? false;
+}
+
+/** Converts a permission of the API. `prefix` is null unless its range is that of a prefix. */
+function toGrant(permission) {
+  const first = keyField(permission);
+  const end = keyField(permission, "range_end");
   const next = first.slice(0, -1) + String.fromCharCode(first.charCodeAt(first.length - 1) + 1);
   let prefix = end === next ? first : null;
   if (first <= "\0" && end === "\0") prefix = "";
-  return { first, end, prefix, reads: permType !== "WRITE", writes: permType !== "READ" };
+  return { first, end, prefix, reads: permission.read, writes: permission.write };
 }
 
 /** Returns whether to offer writes of a key. The server has the last word. */
@@ -122,12 +132,15 @@ function mayWrite(key) {
   return session.grants?.some((grant) => grant.writes && covers(grant)) ?? true;
 }
 
-/** Returns whether one permission lets the user read all keys with a prefix. */
-function mayList(prefix) {
+/** Returns whether one permission gives the user a right to all keys with a prefix. */
+function hasRightToAll(right, prefix) {
   const covers = ({ first, end }) =>
     (prefix || "\0") >= first && (end === "\0" || (prefix < end && !end.startsWith(prefix)));
-  return session.grants?.some((grant) => grant.reads && covers(grant)) ?? true;
+  return session.grants?.some((grant) => grant[right] && covers(grant)) ?? true;
 }
+
+const mayList = (prefix) => hasRightToAll("reads", prefix);
+const mayWriteAll = (prefix) => hasRightToAll("writes", prefix);
 
 /** Returns the outermost prefixes that the user may list, and the readable single keys outside them. */
 function readable() {
@@ -153,6 +166,7 @@ function describeGrant({ first, end, prefix, reads, writes }) {
 function showAccount() {
   const rights = session.grants?.map(describeGrant) ?? ["May do everything"];
   const content = [
+    !session.token && el("p", "The browser's certificate names this user."),
     el("p.muted", `Roles: ${session.roles.join(", ") || "none"}`),
     pagedList(rights.length ? rights : ["May use no keys"], (right) => el("li", right)),
   ];
@@ -160,6 +174,8 @@ function showAccount() {
   openDialog(
     `Signed in as ${session.user}`,
     content,
-    button("Sign out", () => location.reload()),
+    session.token
+      ? button("Sign out", () => location.reload())
+      : button("Sign in with a password", () => $("login").showModal()),
   );
 }

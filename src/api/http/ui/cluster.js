@@ -2,6 +2,9 @@
 
 const CHART_POINTS = 60;
 
+/** Time before the end of a certificate from which the member's log warns too. */
+const WARNING_SECONDS = 30 * 86400;
+
 const showRate = (rate) =>
   Number.isFinite(rate) ? numbers.format(rate < 10 ? rate : Math.round(rate)) : "–";
 const showLatency = (seconds) =>
@@ -23,7 +26,7 @@ async function runCluster(signal) {
         member.rates = memberRates(member, before, (at - last.at) / 1000);
       }
       last = { members: overview.members, at };
-      samples.push(clusterRates(overview.members));
+      samples.push({ time: Date.now(), ...clusterRates(overview.members) });
       if (samples.length > CHART_POINTS) samples.shift();
       drawCluster(overview, samples);
     } catch (error) {
@@ -31,10 +34,11 @@ async function runCluster(signal) {
       setStatus($("health"), "bad", error.message);
       // Old numbers would pass for present ones. The links lead to the pages of other members.
       fill($("rates"));
+      fill($("store"));
       fill($("replication"));
       fill(
         $("members"),
-        last.members.map((member) => memberCard({ ...member, state: "unknown", error: "" })),
+        last.members.map((member) => memberCard({ ...member, state: "unknown" })),
       );
     }
   }
@@ -74,22 +78,67 @@ function health({ members, majority, leader_id }) {
 
 function drawCluster(overview, samples) {
   setStatus($("health"), ...health(overview));
-  const rate = (title, name, show) => {
-    const values = samples.map((sample) => sample[name]);
-    return el(
+  const rate = (title, name, show, minTop) =>
+    el(
       "div.card.rate",
       el("span.muted", title),
-      el("strong", show(values.at(-1))),
-      chart(values),
+      el("strong", show(samples.at(-1)[name])),
+      chart(
+        samples.map(({ time, [name]: value }) => ({ time, value })),
+        show,
+        minTop,
+      ),
     );
-  };
   update($("rates"), [
-    rate("Revisions/s", "writes", showRate),
-    rate("Requests/s", "requests", showRate),
-    rate("Worst fsync", "fsync", showLatency),
+    rate("Revisions/s", "writes", showRate, 1),
+    rate("Requests/s", "requests", showRate, 1),
+    rate("Worst fsync", "fsync", showLatency, 0.001),
   ]);
+  update($("store"), storeCard(overview));
   update($("members"), overview.members.map(memberCard));
   update($("replication"), replicationCards(overview.replication));
+}
+
+/** Returns the content of the card about the whole store. */
+function storeCard({ keys, store_bytes: size, quota_bytes: quota, members }) {
+  const backup = members.find(({ role }) => role === "leader")?.backup;
+  const share = size / quota;
+  const used = quota && `${Math.round(100 * share)} % of ${showSize(quota)}`;
+  return [
+    facts({
+      Keys: keys === null ? "counting" : numbers.format(keys),
+      Size: size === null ? "–" : showSize(size),
+      Quota: quota ? warnedIf(share >= 0.8, used) : "none",
+      "Last back-up": lastBackup(backup, members),
+      "Certificates end": certificatesEnd(members),
+    }),
+    ...(backup?.problems ?? []).map((problem) =>
+      el("p.notice.bad", `The back-up is held up: ${problem}`),
+    ),
+  ];
+}
+
+const warnedIf = (isUrgent, text) => (isUrgent ? el("span.badge.bad", text) : text);
+
+/** Returns up to when the continuous back-up is complete. Only the leader knows that. */
+function lastBackup(backup, members) {
+  if (!members.some((member) => member.backup)) return "not set up";
+  if (backup?.lag_seconds === undefined) return warnedIf(true, "no leader uploads");
+  if (!backup.base_time) return warnedIf(true, "no base yet");
+  return warnedIf(backup.problems.length, `${showDuration(backup.lag_seconds)} ago`);
+}
+
+/** Returns when the first certificate or authority of any member ends. */
+function certificatesEnd(members) {
+  const ends = members.flatMap(({ certificates = [] }) => certificates.map((it) => it.not_after));
+  if (!ends.length) return "no TLS";
+  const first = Math.min(...ends);
+  const left = Math.floor(first - Date.now() / 1000);
+  const date = new Date(first * 1000).toLocaleDateString([], { dateStyle: "medium" });
+  return warnedIf(
+    left < WARNING_SECONDS,
+    left < 0 ? `ended ${date}` : `${date}, in ${showDuration(left)}`,
+  );
 }
 
 /** Returns a card for a cluster that is read-only, and none for one that takes writes. */
@@ -131,30 +180,6 @@ function update(parent, children) {
   });
 }
 
-function chart(samples) {
-  const shape = (tag, attributes) => {
-    const element = document.createElementNS("http://www.w3.org/2000/svg", tag);
-    for (const pair of Object.entries(attributes)) element.setAttribute(...pair);
-    return element;
-  };
-  // The first answer has no rates.
-  const values = samples.slice(1).map((value) => (Number.isFinite(value) ? value : 0));
-  const top = Math.max(0, ...values) || 1;
-  const right = Math.max(1, values.length - 1);
-  const points = values.map((value, x) => `${x},${48 - (44 * value) / top}`).join(" ");
-  const svg = shape("svg", {
-    viewBox: `0 0 ${right} 50`,
-    preserveAspectRatio: "none",
-    "aria-hidden": true,
-  });
-  if (values.length < 2) return svg;
-  return fill(
-    svg,
-    shape("polygon", { points: `0,50 ${points} ${right},50` }),
-    shape("polyline", { points }),
-  );
-}
-
 const STATE_NOTES = {
   older: "This member answers, but its version makes no report.",
   unstarted: "This member was added, and has not been started yet.",
@@ -170,9 +195,25 @@ function memberCard(member) {
     `article.card.${state}`,
     el("div.bar", el("h3.grow", name), alarms, el(`span.badge.${tone}`, role)),
     el("p", /^https?:\/\//.test(url) ? link(`${url}/-/ui`, url) : url || member.peer_url),
-    state === "up" ? memberFacts(member) : el("p.muted", member.error ?? STATE_NOTES[state]),
+    { up: memberFacts, unreachable: absence }[state]?.(member) ?? el("p.muted", STATE_NOTES[state]),
   );
   return set(card, { ariaLabel: name });
+}
+
+/** Returns since when a member is silent, why that may be, and what to do. */
+function absence({ silent_s: silent, cause, remedy, error }) {
+  const since =
+    silent === null
+      ? "Not heard since the others started"
+      : `Silent for ${showDuration(silent)}, since ${showTime(Date.now() - 1000 * silent).replace(/:\d\d(?!:)/, "")}`;
+  // The remedy has commands between backticks.
+  const steps = remedy.split("`").map((part, at) => (at % 2 ? el("code", part) : part));
+  return el(
+    "div.stack",
+    el("strong", since),
+    set(el("p", el("span.muted", "Likely cause: "), cause), { title: error }),
+    el("p", el("span.muted", "Remedy: "), steps),
+  );
 }
 
 function memberFacts(member) {

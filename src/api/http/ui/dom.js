@@ -51,6 +51,25 @@ function button(label, action, properties = {}) {
   return element;
 }
 
+/** Puts a text on the clipboard, and says so on the button that was pressed. */
+function copy(text, pressed) {
+  const provide = (event) => {
+    event.clipboardData.setData("text/plain", text);
+    event.preventDefault();
+  };
+  // Safari copies only while something is selected.
+  getSelection().selectAllChildren(pressed);
+  document.addEventListener("copy", provide);
+  // Unlike navigator.clipboard, this also works on pages without TLS.
+  const isCopied = document.execCommand("copy");
+  document.removeEventListener("copy", provide);
+  getSelection().removeAllRanges();
+  if (!isCopied) throw new Error("The browser does not let this page copy.");
+  announce("Copied");
+  pressed.classList.add("good");
+  setTimeout(() => pressed.classList.remove("good"), 1000);
+}
+
 /** Returns a list of names and values. */
 function facts(values) {
   const fact = ([name, value]) => el("div", el("dt", name), el("dd", value));

@@ -17,7 +17,36 @@ function showDetail(title, actions, ...content) {
   hasDraft = false;
   const heading = set(el("h2.grow", title), { tabIndex: -1 });
   fill($("detail"), el("div.bar", heading, actions), ...content);
-  if (document.activeElement !== $("search")) heading.focus();
+  // Whoever types a prefix or opens folders goes on there.
+  if (!document.activeElement.matches("#search, [aria-expanded]")) heading.focus();
+}
+
+/** Returns the name of a key or a folder, with a link to each folder around it that the user may list. */
+function breadcrumbs(key) {
+  const folders = foldersOf(key.slice(0, -1)).slice(0, MAX_REVEALED_DEPTH);
+  const crumb = (folder, at) => {
+    const name = showKey(folder.slice(folders[at - 1]?.length ?? 0));
+    return mayList(folder) ? link(folderHash(folder), name) : name;
+  };
+  return el("span.crumbs", folders.map(crumb), showKey(key.slice(folders.at(-1)?.length ?? 0)));
+}
+
+/** Returns the decoded object of Kubernetes in a value that was read from `path`, if it holds one. */
+async function readObject(path, bytes, options) {
+  const head = toByteString(bytes.subarray(0, PREVIEW_LENGTH));
+  if (!protobufKind(head) && !isKubernetesJson(decodeText(bytes) ?? "")) return undefined;
+  const response = await request(`${path}&decode`, { ...options, accept: [400, 404, 412] });
+  const yaml = await response.text();
+  if (response.status === 400) return undefined;
+  if (!response.ok) throw new Error("The key has changed while it was read. Refresh to see it.");
+  const kind = /^kind: (.*)/m.exec(yaml)?.[1];
+  const metadata = /^metadata:\n((?: .*\n|\n)*)/m.exec(yaml)?.[1] ?? "";
+  const name = [/^ {2}namespace: "?([^"\n]*)/m, /^ {2}name: "?([^"\n]*)/m].flatMap(
+    (it) => it.exec(metadata)?.[1] ?? [],
+  );
+  const reveal = async () =>
+    (await request(`${path}&decode&show_secrets`, { headers: options.headers })).text();
+  return { yaml, title: `${kind} ${name.join("/")}`, reveal: kind === "Secret" && reveal };
 }
 
 /** Returns a key as it is, or as it was at a revision. Returns null if it does not exist. */
@@ -28,8 +57,15 @@ async function readKey(key, { revision, ...options } = {}) {
   const bytes = new Uint8Array(await response.arrayBuffer());
   if (!response.ok) return null;
   const header = (name) => response.headers.get(`x-metastore-${name}`);
+  // The revision of the last change may be compacted, so the newest value is asked for by its tag.
+  const sameVersion = { "If-Match": response.headers.get("etag") };
+  const object = await readObject(`${keyPath(key)}?${query}`, bytes, {
+    ...options,
+    headers: sameVersion,
+  });
   return {
     bytes,
+    object,
     revision: Number(header("mod-revision")),
     created: header("create-revision"),
     version: header("version"),
@@ -46,7 +82,7 @@ async function readKey(key, { revision, ...options } = {}) {
 async function openKey(key, lastSeen) {
   const signal = nextDetailSignal();
   showCurl(keyPath(key));
-  showDetail(showKey(key), []);
+  showDetail(breadcrumbs(key), []);
   const current = await readKey(key, { signal });
   const actions = mayWrite(key)
     ? [
@@ -55,11 +91,13 @@ async function openKey(key, lastSeen) {
       ]
     : el("span.badge", "read only");
   const content = current
-    ? [keyFacts(current), valueView(current.bytes)]
+    ? [keyFacts(current), valueView(key, current)]
     : el("p.notice.warn", "This key does not exist.");
   const list = el("ul.rows");
-  showDetail(showKey(key), actions, content, el("h3", "History"), list);
-  await loadHistory(list, { key, current, signal }, current ? current.revision - 1 : lastSeen);
+  showDetail(breadcrumbs(key), actions, content, el("h3", "History"), list);
+  const subject = { key, current, signal };
+  if (current?.version === "1") list.append(historyEnd(subject, current));
+  else await loadHistory(list, subject, current ? current.revision - 1 : lastSeen);
 }
 
 function keyFacts({ bytes, revision, created, version, lease, stamp }) {
@@ -79,8 +117,12 @@ async function loadHistory(list, subject, revision) {
   try {
     for (let left = HISTORY_PAGE; left > 0; left--) {
       const old = revision && (await readKey(key, { revision, signal, method: "HEAD" }));
-      if (!old) return list.append(historyEnd(subject, revision));
-      list.append(historyRow(subject, old));
+      if (!old) {
+        const text = revision ? `The key did not exist at revision ${revision}.` : "";
+        return list.append(historyEnd(subject, null, text));
+      }
+      list.append(historyRow(subject, old, revision));
+      if (old.version === "1") return list.append(historyEnd(subject, old));
       revision = old.revision - 1;
     }
   } catch (error) {
@@ -102,22 +144,25 @@ async function continueHistory(row, subject, revision) {
   row.remove();
 }
 
-/** Returns the row for a gap in the history. Reads cannot see across a deletion, so it asks. */
-function historyEnd(subject, revision) {
+/** Returns the last row of a history. Reads cannot see across a deletion, so it asks for a revision. */
+function historyEnd(subject, first, note) {
   const number = set(el("input"), { type: "number", min: 1, required: true });
   const form = el(
     "form.bar.fields",
     el("label.grow", "A revision before it was deleted", number),
     el("button", "Look up"),
   );
-  const text = `${revision ? `No such key at revision ${revision}. ` : ""}Look further back`;
-  const row = el("li", el("details", el("summary.muted", text), form));
+  const created =
+    first && `Created at revision ${first.revision}${first.stamp && `, ${first.stamp}`}`;
+  const question = first ? "Did it exist before?" : "Look further back";
+  const row = el("li", created || note, el("details", el("summary.muted", question), form));
   form.onsubmit = guarded(() => continueHistory(row, subject, number.valueAsNumber));
   return row;
 }
 
-function historyRow({ key, current }, { revision, version, lease, stamp }) {
-  const read = async () => (await readKey(key, { revision })).bytes;
+/** Returns the row of a version. It is read where it was found, because its own revision may be compacted. */
+function historyRow({ key, current }, { revision, version, lease, stamp }, foundAt) {
+  const read = () => readKey(key, { revision: foundAt });
   const putBack = async () => {
     const old = { lease, isAlive: lease && (await isLeaseAlive(lease)) };
     reviewWrite(key, current, await read(), { old });
@@ -127,8 +172,15 @@ function historyRow({ key, current }, { revision, version, lease, stamp }) {
     "li.bar",
     el("span.grow", `Revision ${revision} `, el("span.muted", details)),
     button("View", async () =>
-      openDialog(`${showKey(key)} at revision ${revision}`, valueView(await read())),
+      openDialog(`${showKey(key)} at revision ${revision}`, valueView(key, await read())),
     ),
+    current &&
+      button("Compare", async () =>
+        openDialog(
+          `${showKey(key)} from revision ${revision} to now`,
+          diffView(await read(), current),
+        ),
+      ),
     mayWrite(key) && button("Put this version back", putBack),
   );
 }
@@ -155,7 +207,7 @@ function leaseQuestion(current, old) {
 
 /** Returns a text area and a function for its bytes, or null if a text area would alter the value. */
 function textEditor(bytes) {
-  const text = bytes.length <= MAX_EDITED ? decode(bytes) : null;
+  const text = bytes.length <= MAX_EDITED ? decodeText(bytes) : null;
   if (text === null) return null;
   const area = set(el("textarea"), {
     value: text,
@@ -192,7 +244,15 @@ function openEditor(key, current) {
     const bytes = chosen
       ? new Uint8Array(await chosen.arrayBuffer())
       : (editor?.bytes() ?? current.bytes);
-    reviewWrite(key ?? toKey(name.value.trim()), current, bytes, { ttl: ttl.valueAsNumber });
+    const written = key ?? toKey(name.value.trim());
+    // A user may be allowed to write a key but not to read it. The write is conditional anyway.
+    const existing = !current && (await readKey(written).catch(() => null));
+    reviewWrite(
+      written,
+      current ?? (existing || null),
+      { bytes },
+      { ttl: ttl.valueAsNumber, isNew: !current },
+    );
   };
   const note = `This value is binary, has mixed line ends, or is larger than ${showSize(MAX_EDITED)}. Download it, and choose the changed file here.`;
   showDetail(
@@ -210,14 +270,27 @@ function openEditor(key, current) {
   $("detail").querySelector("input, textarea").focus();
 }
 
+/** Returns the header with which a write succeeds only over this version, or over no key for null. */
+const condition = (current) =>
+  current ? ["If-Match", `"${current.revision}"`] : ["If-None-Match", "*"];
+
+/** Returns the title of the dialog of a write that meets a value which the user has not seen. */
+function conflictTitle(key, current, value, isNew) {
+  // A write whose answer was lost conflicts with itself when it is sent again.
+  if (current && value && areEqual(current.bytes, value.bytes))
+    return `${showKey(key)} already has your value`;
+  return isNew ? `${showKey(key)} exists already` : `Somebody else changed ${showKey(key)}`;
+}
+
 /**
- * Shows the difference that a write makes, and writes once the user agrees. `bytes` is null for a
+ * Shows the difference that a write makes, and writes once the user agrees. `value` is null for a
  * deletion. If the key is no longer `current`, shows both versions and asks again. `old`
- * describes the lease of a version that is put back.
+ * describes the lease of a version that is put back. `isNew` says that the user expects no key.
  */
-function reviewWrite(key, current, bytes, { ttl, old, lostRace } = {}) {
+function reviewWrite(key, current, value, { ttl, old, lostRace, isNew } = {}) {
+  const bytes = value?.bytes;
   const method = bytes ? "PUT" : "DELETE";
-  const [header, tag] = current ? ["If-Match", `"${current.revision}"`] : ["If-None-Match", "*"];
+  const [header, tag] = condition(current);
   const question = old && leaseQuestion(current, old);
   const lease = question ? question.lease : current?.lease;
   let path = keyPath(key);
@@ -233,7 +306,8 @@ function reviewWrite(key, current, bytes, { ttl, old, lostRace } = {}) {
     });
     if (!response.ok) {
       const theirs = await readKey(key);
-      if (theirs || bytes) return reviewWrite(key, theirs, bytes, { ttl, old, lostRace: true });
+      if (theirs || bytes)
+        return reviewWrite(key, theirs, value, { ttl, old, isNew, lostRace: true });
     }
     announce(`${bytes ? "Saved" : "Deleted"} ${showKey(key)}`);
     // A user who has closed the dialog may be typing something else by now.
@@ -243,39 +317,34 @@ function reviewWrite(key, current, bytes, { ttl, old, lostRace } = {}) {
     history.replaceState(null, "", keyHash(key) + (bytes ? "" : `@${current.revision}`));
     guarded(refresh)();
   };
-  const [before, after] = [current?.bytes, bytes].map((value) => value ?? new Uint8Array());
-  const breaksJson = bytes && isJson(decode(before)) && !isJson(decode(after));
+  const breaksJson = current && bytes && isJson(decode(current.bytes)) && !isJson(decode(bytes));
   const body = bytes ? ["--data-binary", "@value.bin"] : [];
   const verb = bytes ? "Save" : "Delete";
-  // A write whose answer was lost conflicts with itself when it is sent again.
-  const conflict =
-    current && bytes && areEqual(before, after)
-      ? `${showKey(key)} already has your value`
-      : `Somebody else changed ${showKey(key)}`;
+  const isConflict = lostRace || (isNew && current);
   openDialog(
-    lostRace ? conflict : `${verb} ${showKey(key)}?`,
+    isConflict ? conflictTitle(key, current, value, isNew) : `${verb} ${showKey(key)}?`,
     [
-      lostRace && bothVersions(current, bytes),
+      isConflict && bothVersions(key, current, value),
       question && el("p.notice.warn", question.warning),
       breaksJson && el("p.notice.warn", "The present value is JSON, and the new one is not."),
-      diffView(before, after),
+      diffView(current, value),
       el("p.muted", el("code", curl(path, "-X", method, "-H", `${header}: ${tag}`, ...body))),
     ],
     question
       ? button(question.action, write, { className: "danger" })
-      : button(lostRace ? `${verb} anyway` : verb, write, { className: "primary" }),
+      : button(isConflict ? `${verb} anyway` : verb, write, { className: "primary" }),
   );
 }
 
-function bothVersions(theirs, bytes) {
+function bothVersions(key, theirs, yours) {
   const side = (title, value) =>
-    set(el("section", el("h3", title), value ? valueView(value) : el("p.muted", "Deleted")), {
+    set(el("section", el("h3", title), value ? valueView(key, value) : el("p.muted", "Deleted")), {
       ariaLabel: title,
     });
   return el(
     "div.stack",
-    el("p.notice.warn", "This attempt wrote nothing."),
-    el("div.grid", side("Their version", theirs?.bytes), side("Your version", bytes)),
+    el("p.notice.warn", "Nothing was written yet."),
+    el("div.grid", side("Their version", theirs), side("Your version", yours)),
     el("h3", "From theirs to yours"),
   );
 }

@@ -11,6 +11,12 @@ function resetLive() {
   set(live, { changes: [], total: 0, revision: 0, isPaused: false });
 }
 
+/** Starts anew, with a prefix that the user may watch. */
+function resetLiveForUser() {
+  $("live-prefix").value ||= showKey(readable().prefixes[0] ?? "");
+  resetLive();
+}
+
 /** Watches until `signal` aborts. A pause closes the stream, so the store's history is the buffer. */
 async function runLive(signal) {
   const path = `${keyPath(toKey($("live-prefix").value.trim()))}?watch&prefix`;
@@ -56,12 +62,27 @@ function takeRevision({ revision, events = [], isTooLong, ...stamp }) {
   if (isTooLong)
     live.changes.push({ revision, type: "large", preview: "This revision is too large to show." });
   const matching = events.map((event) => ({ ...event, key: keyField(event) })).filter(liveFilter());
-  for (const { type, key, value = "", value_base64 } of matching.slice(-LIVE_ROWS)) {
-    // The preview is a copy, because a slice would keep the whole value in memory.
-    const preview = value_base64 ? "(binary)" : [...value.slice(0, PREVIEW_LENGTH)].join("");
-    live.changes.push({ revision, type, key, preview, stamp });
-  }
+  for (const event of matching.slice(-LIVE_ROWS))
+    live.changes.push({
+      revision,
+      type: event.type,
+      key: event.key,
+      preview: preview(event),
+      stamp,
+    });
   live.changes.splice(0, live.changes.length - LIVE_ROWS);
+}
+
+/** Returns the beginning of a value. Of an object of Kubernetes it is the kind, so no Secret is shown. */
+function preview({ value = "", value_base64 }) {
+  const head = value_base64
+    ? atob(value_base64.slice(0, 2 * PREVIEW_LENGTH))
+    : value.slice(0, PREVIEW_LENGTH);
+  if (isKubernetesJson(value) && /"kind"\s*:\s*"Secret"/.test(value)) return "(Secret)";
+  const kind = protobufKind(head);
+  if (kind) return `(${[...kind].join("")})`;
+  // The preview is a copy, because a slice would keep the whole value in memory.
+  return value_base64 || head.includes("\0") ? "(binary)" : [...head].join("");
 }
 
 function drawLive() {
@@ -71,14 +92,16 @@ function drawLive() {
     .map((change) => (change.row ??= changeRow(change)));
   // Rows that stay are not touched, so that they keep the focus.
   const body = $("events");
-  for (const row of [...body.children]) if (!rows.includes(row)) row.remove();
+  for (const row of body.querySelectorAll("tr")) if (!rows.includes(row)) row.remove();
   rows.forEach((row, at) => row.isConnected || body.insertBefore(row, rows[at - 1] ?? null));
 }
 
 function changeRow({ revision, type, key, preview, stamp = {} }) {
   const tone = { put: "good", delete: "bad" }[type] ?? "warn";
   const lastSeen = type === "delete" ? revision - 1 : revision;
-  const name = key && link(`${keyHash(key)}@${lastSeen}`, showKey(key));
+  const name =
+    key &&
+    set(link(`${keyHash(key)}@${lastSeen}`, showKey(key)), { title: showKey(key), dir: "ltr" });
   const cells = [revision, el(`span.badge.${tone}`, type), name, preview, showStamp(stamp)];
   return el(
     "tr",

@@ -1,20 +1,30 @@
-// Routing and start. The fragment names the view: #cluster, #keys/KEY@REVISION, #leases/ID or #live.
+// Routing and start. The fragment names the view: #cluster, #keys/KEY@REVISION, #folder/PREFIX,
+// #leases/ID or #live.
 
 const nextViewSignal = superseding();
 let shownHash = location.hash;
+
+function shownPlace() {
+  const [, name, subject = "", lastSeen] = /^#(\w+)\/?([^@]*)(?:@(\d+))?$/.exec(shownHash) ?? [];
+  return { name, subject: unescapeKey(subject), lastSeen: Number(lastSeen) };
+}
 
 /** Stops the present view, and shows the one that the fragment names. */
 async function route() {
   if (!mayDropDraft()) return history.replaceState(null, "", shownHash);
   hasDraft = false;
   shownHash = location.hash;
-  const [, name, subject, lastSeen] = /^#(\w+)\/?([^@]*)(?:@(\d+))?$/.exec(shownHash) ?? [];
-  const view = ["keys", "leases"].includes(name) ? "keys" : name === "live" ? "live" : "cluster";
+  const { name, subject } = shownPlace();
+  const view = ["keys", "folder", "leases"].includes(name)
+    ? "keys"
+    : name === "live"
+      ? "live"
+      : "cluster";
   const isEntered = $(view).hidden;
   for (const section of document.querySelectorAll("main > section"))
     section.hidden = section.id !== view;
-  for (const anchor of document.querySelectorAll("nav a"))
-    anchor.ariaCurrent = [`#${view}`, shownHash].includes(anchor.hash);
+  for (const anchor of document.querySelectorAll("header a"))
+    anchor.ariaCurrent = anchor.hash === `#${view}`;
   document.title = `${$(`${view}-title`).textContent} · metastore`;
   $("dialog").close();
   nextDetailSignal();
@@ -22,9 +32,15 @@ async function route() {
   if (view !== "keys") nextTreeSignal();
   if (view === "cluster") return runCluster(signal);
   if (view === "live") return runLive(signal);
-  if (isEntered) guarded(showTree)();
+  guarded(() => revealInTree(name === "leases" ? "" : subject, isEntered))();
+  return showSubject();
+}
+
+/** Shows the key, folder or lease that the fragment names. */
+function showSubject() {
+  const { name, subject, lastSeen } = shownPlace();
   if (name === "leases") return /^-?\d+$/.test(subject) ? openLease(subject) : openLeases();
-  if (subject) return openKey(unescapeKey(subject), Number(lastSeen));
+  if (subject) return name === "folder" ? openFolder(subject) : openKey(subject, lastSeen);
   showCurl(levelPath(typedKey()));
   fill($("detail"), el("p.muted", "Choose a key to see its value and its history."));
 }
@@ -45,12 +61,8 @@ $("login-form").onsubmit = async (event) => {
   $("login-form").reset();
   fill($("login-problem"));
   $("login").close();
-  $("new-key").hidden = session.grants?.every((grant) => !grant.writes) ?? false;
   // A token may expire during a pause. Its user's watch then resumes where it stopped.
-  if (session.user !== previousUser) {
-    $("live-prefix").value ||= showKey(readable().prefixes[0] ?? "");
-    resetLive();
-  }
+  if (session.user !== previousUser) resetLiveForUser();
   guarded(refresh)();
 };
 
@@ -80,12 +92,13 @@ $("pause").onclick = guarded(() => {
 // A closed dialog would keep its values in memory.
 $("dialog").onclose = () => $("dialog").open || fill($("dialog"));
 
-$("copy").onclick = () => {
-  getSelection().selectAllChildren($("curl"));
-  // Unlike navigator.clipboard, this also works on pages without TLS.
-  if (document.execCommand("copy")) announce("Copied");
-};
+$("copy").onclick = guarded(() => copy($("curl").textContent, $("copy")));
 
 addEventListener("beforeunload", (event) => hasDraft && event.preventDefault());
 addEventListener("hashchange", guarded(route));
-guarded(route)();
+guarded(async () => {
+  // The views report a member that refuses or does not answer.
+  await identify(null).catch(() => {});
+  resetLiveForUser();
+  await route();
+})();

@@ -20,11 +20,14 @@ function decode(bytes) {
   }
 }
 
+/** Like `decode`, for a value. One with a zero byte is binary, even if it is UTF-8. */
+const decodeText = (bytes) => (bytes.includes(0) ? null : decode(bytes));
+
+/** Returns a string with one character for each byte. */
+const toByteString = (bytes) => Array.from(bytes, (byte) => String.fromCharCode(byte)).join("");
+
 /** Returns the key that a text stands for. */
-function toKey(text) {
-  if (isAscii(text)) return text;
-  return Array.from(encoder.encode(text), (byte) => String.fromCharCode(byte)).join("");
-}
+const toKey = (text) => (isAscii(text) ? text : toByteString(encoder.encode(text)));
 
 /** Returns the key in a field of an answer, or in its base64 twin. Returns null without either. */
 function keyField(line, name = "key") {
@@ -66,11 +69,14 @@ function showDuration(seconds) {
   return `${Math.floor(seconds / 86400)} days`;
 }
 
-/** Returns a time of the API in the zone of the browser. Today's has no date. */
+/** Returns a time of the API, or one in Unix milliseconds, in the zone of the browser. Today's has no date. */
 function showTime(time) {
   const date = new Date(time);
   const isToday = date.toDateString() === new Date().toDateString();
-  return date.toLocaleString([], { dateStyle: isToday ? undefined : "medium", timeStyle: "medium" });
+  return date.toLocaleString([], {
+    dateStyle: isToday ? undefined : "medium",
+    timeStyle: "medium",
+  });
 }
 
 /** Returns when a revision was made and by whom, or "" if it has no stamp. */
@@ -113,50 +119,8 @@ function indentJson(text) {
   });
 }
 
-/** Returns the lengths of the common beginning and the common end of two sequences. */
-function commonEnds(a, b) {
-  const shorter = Math.min(a.length, b.length);
-  let [head, tail] = [0, 0];
-  while (head < shorter && a[head] === b[head]) head++;
-  while (head + tail < shorter && a.at(-1 - tail) === b.at(-1 - tail)) tail++;
-  return [head, tail];
-}
+/** Returns whether a text may be an object of Kubernetes in JSON. */
+const isKubernetesJson = (text) => /^\s*\{/.test(text) && text.includes('"apiVersion"');
 
-const areEqual = (a, b) => a.length === b.length && commonEnds(a, b)[0] === a.length;
-const marked = (mark, lines) => lines.map((line) => [mark, line]);
-
-/** Returns the difference between two lists of lines as [mark, line], with the marks of diff -u. */
-function diffLines(before, after) {
-  const [head, tail] = commonEnds(before, after);
-  const middle = (lines) => lines.slice(head, lines.length - tail);
-  return [
-    ...marked(" ", before.slice(0, head).slice(-3)),
-    ...alignLines(middle(before), middle(after)),
-    ...marked(" ", before.slice(before.length - tail).slice(0, 3)),
-  ];
-}
-
-/** Aligns lines by their longest common subsequence, unless its table would be too large. */
-function alignLines(a, b) {
-  if (Math.max(a.length, b.length) > 3000) return [...marked("-", a), ...marked("+", b)];
-  const common = Array.from({ length: a.length + 1 }, () => new Uint16Array(b.length + 1));
-  for (let i = a.length - 1; i >= 0; i--) {
-    for (let j = b.length - 1; j >= 0; j--) {
-      common[i][j] =
-        a[i] === b[j] ? common[i + 1][j + 1] + 1 : Math.max(common[i + 1][j], common[i][j + 1]);
-    }
-  }
-  const lines = [];
-  let [i, j] = [0, 0];
-  while (i < a.length && j < b.length) {
-    if (a[i] === b[j]) {
-      lines.push([" ", a[i++]]);
-      j++;
-    } else if (common[i + 1][j] >= common[i][j + 1]) {
-      lines.push(["-", a[i++]]);
-    } else {
-      lines.push(["+", b[j++]]);
-    }
-  }
-  return [...lines, ...marked("-", a.slice(i)), ...marked("+", b.slice(j))];
-}
+/** Returns the kind of an object of Kubernetes in protobuf, which begins with its API version and its kind. */
+const protobufKind = (head) => /^k8s\p{Cc}\n.\n.[\w./-]+\p{Cc}.(\w+)/su.exec(head)?.[1];

@@ -1,19 +1,48 @@
-// Displays of values and of their differences. Large ones are shown in parts, because the layout of
-// a megabyte of text would freeze the page.
+// Displays of values. Large ones are shown in parts, because the layout of a megabyte of text would
+// freeze the page.
+//
+// A value here is { bytes, object }. `object` is present for an object of Kubernetes, which the
+// member decodes: { yaml, title, reveal }, where `reveal` is present for a Secret and reads its data.
 
 const TEXT_PART = 32 << 10;
+const MAX_PART_LINES = 1000;
 const HEX_PART = 4 << 10;
-const DIFF_PART = 200;
 
 const textBox = (name, content) => set(el(name, content), { tabIndex: 0 });
 
-function textParts(text) {
-  // A part never ends within a surrogate pair.
-  const edge = (page) =>
-    page * TEXT_PART + (text.codePointAt(page * TEXT_PART - 1) > 0xffff ? 1 : 0);
-  return paged(Math.ceil(text.length / TEXT_PART), (page) =>
-    textBox("pre", text.slice(edge(page), edge(page + 1))),
-  );
+/** Splits a text into parts of whole lines where it can. Returns them with their first line numbers. */
+function splitIntoParts(text) {
+  const parts = [];
+  for (let start = 0, line = 1; start < text.length;) {
+    const lines = text.slice(start, start + TEXT_PART).split("\n", MAX_PART_LINES + 1);
+    const isLast = start + TEXT_PART >= text.length && lines.length <= MAX_PART_LINES;
+    const whole =
+      isLast || lines.length === 1 ? lines.join("\n") : `${lines.slice(0, -1).join("\n")}\n`;
+    // A part never ends within a surrogate pair.
+    const end =
+      start + whole.length + (text.codePointAt(start + whole.length - 1) > 0xffff ? 1 : 0);
+    parts.push({ start, end, line });
+    line += lines.length - 1;
+    start = end;
+  }
+  return parts;
+}
+
+/** Returns a display of a text with line numbers. `pieces` colours a line. */
+function textParts(text, pieces = (line) => [["", line]]) {
+  const parts = splitIntoParts(text);
+  const coloured = ([kind, piece]) => (kind && piece ? el(`span.${kind}`, piece) : piece);
+  return paged(parts.length, (page) => {
+    const { start, end, line } = parts[page];
+    const lines = text.slice(start, end).replace(/\n$/, "").split("\n");
+    const box = textBox(
+      "pre.numbered",
+      lines.map((one) => el("span.line", pieces(one).map(coloured), "\n")),
+    );
+    box.style.counterReset = `line ${line - 1}`;
+    box.style.setProperty("--digits", `${String(line + lines.length).length}ch`);
+    return box;
+  });
 }
 
 function hexParts(bytes) {
@@ -24,74 +53,60 @@ function hexParts(bytes) {
 }
 
 /** Returns a display of a value, with a switch between the formats that fit it. */
-function valueView(bytes) {
+function valueView(key, { bytes, object }) {
   if (!bytes.length) return el("p.muted", "The value is empty.");
-  const text = decode(bytes);
+  if (object?.reveal) return maskedView(key, bytes, object);
+  const text = decodeText(bytes);
   const formats = {
-    JSON: isJson(text) && (() => textParts(indentJson(text))),
+    Object: object && (() => textParts(object.yaml, yamlPieces)),
+    JSON: isJson(text) && (() => textParts(indentJson(text), jsonPieces)),
+    YAML: text !== null && isYaml(key, text) && (() => textParts(text, yamlPieces)),
     Text: text !== null && (() => textParts(text)),
     Hex: () => hexParts(bytes),
   };
   const names = Object.keys(formats).filter((name) => formats[name]);
   const box = el("div");
+  let chosen;
   const choose = (name) => {
+    chosen = name;
     for (const choice of choices) choice.ariaPressed = choice.textContent === name;
     fill(box, formats[name]());
   };
   const choices = names.map((name) => button(name, () => choose(name)));
   choose(names[0]);
+  const copied = () =>
+    chosen === "Object" ? object.yaml : (text ?? Array.from(bytes, (byte) => hex(byte)).join(""));
   return el(
     "div.stack",
     el(
       "div.bar",
       choices,
-      el("span.grow"),
-      button("Download", () => download(bytes)),
+      el("strong.grow", object?.title),
+      button("Copy value", ({ target }) => copy(copied(), target)),
+      button("Download", () => download([bytes], "value.bin")),
     ),
     box,
   );
 }
 
-function download(bytes) {
-  // A blob has the origin of the page, so its type must be one that browsers never render.
-  const url = URL.createObjectURL(new Blob([bytes], { type: "application/octet-stream" }));
-  set(link(url), { download: "value.bin" }).click();
-  setTimeout(() => URL.revokeObjectURL(url), 10_000);
-}
-
-/** Returns a display of the difference between two values. */
-function diffView(before, after) {
-  const [head, tail] = commonEnds(before, after);
-  if (head === before.length && head === after.length)
-    return el("p.muted", "The value does not change.");
-  const texts = [before, after].map(decode);
-  if (!texts.includes(null)) return textDiff(texts);
-  const start = head - (head % 16);
-  const changed = [before, after].map((bytes) => bytes.subarray(start, bytes.length - tail + 16));
-  const isCut = changed.some((bytes) => bytes.length > HEX_PART);
-  const note = `The difference goes on; these are its first ${showSize(HEX_PART)}.`;
-  return el(
+/** Returns a display of a Secret, which offers no format that has its data until they are asked for. */
+function maskedView(key, bytes, { yaml, title, reveal }) {
+  const show = async () => {
+    const shown = valueView(key, { bytes, object: { yaml: await reveal(), title } });
+    view.replaceWith(shown);
+    shown.querySelector("button").focus();
+  };
+  const view = el(
     "div.stack",
-    textDiff(changed.map((bytes) => hexDump(bytes.subarray(0, HEX_PART), start))),
-    isCut && el("p.notice.warn", note),
+    el("div.bar", el("strong.grow", title), button("Show secrets", show)),
+    textParts(yaml, yamlPieces),
   );
+  return view;
 }
 
-function textDiff(texts) {
-  // Long lines are cut into several, so that the size of a part is bounded.
-  const split = (text) => (text && text.replaceAll("\r", "␍").match(/.{1,400}|^$/gmu)) || [];
-  const lines = withoutDistantContext(diffLines(...texts.map(split)));
-  const row = ([mark, line]) => el({ "+": "ins", "-": "del" }[mark] ?? "div", `${mark} ${line}`);
-  return paged(Math.ceil(lines.length / DIFF_PART), (page) =>
-    textBox("pre", lines.slice(page * DIFF_PART, (page + 1) * DIFF_PART).map(row)),
-  );
-}
-
-/** Replaces each run of lines that are far from any change with an ellipsis. */
-function withoutDistantContext(lines) {
-  const isNear = (at) => lines.slice(Math.max(0, at - 3), at + 4).some(([mark]) => mark !== " ");
-  return lines.flatMap((line, at) => {
-    if (isNear(at)) return [line];
-    return isNear(at - 1) ? [["…", ""]] : [];
-  });
+function download(chunks, name) {
+  // A blob has the origin of the page, so its type must be one that browsers never render.
+  const url = URL.createObjectURL(new Blob(chunks, { type: "application/octet-stream" }));
+  set(link(url), { download: name }).click();
+  setTimeout(() => URL.revokeObjectURL(url), 10_000);
 }
