@@ -2,7 +2,8 @@
 //!
 //! This is the tour of the source. One binary replicates keys to several machines. Raft orders the
 //! writes, RocksDB stores them, and one port serves HTTP and every etcd v3 client.
-//! `docs/architecture.md` follows each request function by function, and has a glossary.
+//! `docs/architecture.md` follows each request function by function, and `docs/glossary.md`
+//! explains the words.
 //!
 //! # The idea: a deterministic core
 //!

@@ -19,13 +19,13 @@ use crate::authority;
 const PATIENCE: Duration = Duration::from_secs(300);
 
 /// Reason that a skipped test reports.
-const NOT_INSTALLED: &str = "it is not installed; see tests/clients/install.sh";
+pub const NOT_INSTALLED: &str = "it is not installed; see tests/clients/install.sh";
 
 /// Runs a command to its end on a blocking thread. Returns its output.
 ///
 /// # Panics
 /// When the command cannot be started or does not end in time.
-async fn run(mut command: Command) -> std::process::Output {
+pub async fn run(mut command: Command) -> std::process::Output {
     let what = format!("{command:?}");
     let running = tokio::task::spawn_blocking(move || command.output());
     let output = tokio::time::timeout(PATIENCE, running).await;
@@ -34,7 +34,7 @@ async fn run(mut command: Command) -> std::process::Output {
 }
 
 /// Returns the path of an installed client file, or `None` if it is not installed.
-fn installed(what: &str) -> Option<PathBuf> {
+pub fn installed(what: &str) -> Option<PathBuf> {
     let path = PathBuf::from(env::var_os("METASTORE_TEST_CLIENTS")?).join(what);
     path.exists().then_some(path)
 }

@@ -11,6 +11,7 @@ mod cluster;
 mod disk_full;
 mod etcd_command_line;
 mod etcd_conformance;
+mod examples;
 mod grpc;
 mod history;
 mod http;
@@ -21,6 +22,7 @@ mod secure_commands;
 mod snapshot;
 mod standby;
 mod start_errors;
+mod terminal;
 mod tls;
 
 use metastore_harness::testing as process;

@@ -22,13 +22,13 @@ use reqwest::Method;
 const PROGRAM: &str = env!("CARGO_BIN_EXE_metastore");
 
 /// Directory and consecutive ports for up to four members.
-struct Site {
+pub struct Site {
     dir: tempfile::TempDir,
-    port: u16,
+    pub port: u16,
 }
 
 impl Site {
-    fn new() -> Self {
+    pub fn new() -> Self {
         static TURN: Mutex<()> = Mutex::new(());
         let _turn = TURN.lock().expect("no panic");
         let mut rows = std::iter::repeat_with(|| [(); 8].map(|()| free_port()));
@@ -63,14 +63,14 @@ impl Site {
     }
 }
 
-struct Playground {
+pub struct Playground {
     child: Child,
     lines: mpsc::Receiver<String>,
 }
 
 impl Playground {
     /// Returns a playground that is ready, and its output so far.
-    fn start(mut command: Command) -> (Self, String) {
+    pub fn start(mut command: Command) -> (Self, String) {
         command.stdout(Stdio::piped());
         let mut child = spawn(command).expect("the program starts");
         let output = BufReader::new(child.stdout.take().expect("a pipe"));
@@ -260,6 +260,7 @@ fn keys_need_no_enter_and_the_terminal_is_restored() {
     let run = format!("'{PROGRAM}' playground --members 1 --port {}", site.port);
     let mut command = clean_command("script");
     command.args(["-qec", &format!("stty -g; {run}; echo after $? $(stty -g)"), "/dev/null"]);
+    command.env("TERM", "dumb");
     command.env("SHELL", "/bin/sh").env("TMPDIR", site.dir.path()).stdin(Stdio::piped());
     let (mut playground, greeting) = Playground::start(command);
     playground.send(b"1r");
