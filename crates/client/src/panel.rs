@@ -54,7 +54,8 @@ impl Panel {
         let rows = self.lines.iter().map(|line| line.chars().count().div_ceil(columns).max(1));
         match rows.sum::<usize>() {
             0 => String::new(),
-            rows => format!("\r\x1b[{rows}A\x1b[J"),
+            // The first row is erased alone: tmux keeps a copy of a screen that is erased from its top.
+            rows => format!("\r\x1b[{rows}A\x1b[2K\x1b[B\x1b[J\x1b[A"),
         }
     }
 
