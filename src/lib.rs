@@ -197,3 +197,10 @@ pub use transport::fuzzing;
 /// Messages of the log, of peers and of etcd's API. They have a crate of their own, so that thirty
 /// thousand generated lines are compiled only once.
 pub use metastore_proto as proto;
+
+/// Returns the settings of property tests, which repeat the same cases in every run.
+#[cfg(test)]
+fn seeded() -> proptest::test_runner::Config {
+    use proptest::test_runner::{Config, RngSeed};
+    Config { rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..Config::default() }
+}

@@ -95,6 +95,8 @@ mod tests {
     }
 
     proptest::proptest! {
+        #![proptest_config(crate::seeded())]
+
         #[test]
         fn normalizing_twice_changes_nothing(text in "(http|HTTPS|unix)://[a-cA0é:/.\\[\\]]{0,6}:[0-2]/?") {
             if let Ok(once) = urls(&text) {

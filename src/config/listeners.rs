@@ -136,12 +136,12 @@ pub struct ClientRules {
 mod tests {
     use std::net::{IpAddr, SocketAddr};
 
-    use proptest::{prelude::*, test_runner::RngSeed};
+    use proptest::prelude::*;
 
     use super::*;
 
     proptest! {
-        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..Default::default() })]
+        #![proptest_config(crate::seeded())]
 
         #[test]
         fn an_address_survives_any_spelling(

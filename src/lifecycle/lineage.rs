@@ -172,7 +172,7 @@ impl fmt::Display for Lineage {
 
 #[cfg(test)]
 mod tests {
-    use proptest::{collection::btree_map, prelude::*, test_runner::RngSeed};
+    use proptest::{collection::btree_map, prelude::*};
 
     use super::*;
 
@@ -186,11 +186,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig {
-            rng_seed: RngSeed::Fixed(1),
-            failure_persistence: None,
-            ..ProptestConfig::default()
-        })]
+        #![proptest_config(crate::seeded())]
 
         #[test]
         fn a_printed_lineage_is_read_back_whole_or_refused(

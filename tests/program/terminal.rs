@@ -89,7 +89,7 @@ async fn the_watched_status_outlives_its_endpoint_on_a_terminal_and_in_a_pipe() 
     piped += &pipe.until(" up=2/3 ");
     if let Some(screen) = &screen {
         let shown = screen.until("member 1 is silent") + &screen.until("2 of 3 members answer");
-        assert!(shown.contains("\x1b[J"), "{shown}");
+        assert!(shown.contains("A\x1b[2K\x1b[B\x1b[J\x1b[A"), "{shown}");
     }
     cluster.node_mut(2).kill();
     piped += &pipe.until(" read=failed");

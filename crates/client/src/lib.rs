@@ -29,3 +29,10 @@ pub use login::{Login, Pass};
 pub use report::{Format, Report};
 pub use socket::Socket;
 pub use tls::{Protocol, Tls, TlsFiles};
+
+/// Returns the settings of property tests, which repeat the same cases in every run.
+#[cfg(test)]
+fn seeded() -> proptest::test_runner::Config {
+    use proptest::test_runner::{Config, RngSeed};
+    Config { rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..Config::default() }
+}

@@ -147,7 +147,7 @@ fn multiply(number: &str, unit: u64) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
-    use proptest::{prelude::*, test_runner::RngSeed};
+    use proptest::prelude::*;
 
     use super::*;
 
@@ -275,11 +275,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig {
-            failure_persistence: None,
-            rng_seed: RngSeed::Fixed(47),
-            ..ProptestConfig::default()
-        })]
+        #![proptest_config(crate::seeded())]
 
         /// In any notation, a size is the number times its unit.
         #[test]

@@ -24,3 +24,10 @@ pub mod version;
 pub mod watch;
 
 pub use metastore_proto as proto;
+
+/// Returns the settings of property tests, which repeat the same cases in every run.
+#[cfg(test)]
+fn seeded() -> proptest::test_runner::Config {
+    use proptest::test_runner::{Config, RngSeed};
+    Config { rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..Config::default() }
+}

@@ -267,13 +267,13 @@ fn switch(text: &str) -> Option<bool> {
 
 #[cfg(test)]
 mod tests {
-    use proptest::{prelude::*, test_runner::RngSeed};
+    use proptest::prelude::*;
     use serde_json::json;
 
     use super::*;
 
     proptest! {
-        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..Default::default() })]
+        #![proptest_config(crate::seeded())]
 
         #[test]
         fn yaml_and_json_mean_the_same(name in "[!-&(-~é]{1,12}", count: u64, is_on: bool) {

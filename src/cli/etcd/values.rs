@@ -133,7 +133,7 @@ pub(super) fn parse_gates(list: &str) -> Result<BTreeMap<&'static str, bool>, St
 
 #[cfg(test)]
 mod tests {
-    use proptest::{prelude::*, test_runner::RngSeed};
+    use proptest::prelude::*;
 
     use super::*;
 
@@ -145,7 +145,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..Default::default() })]
+        #![proptest_config(crate::seeded())]
 
         #[test]
         fn the_parts_of_a_duration_add_up(hours in 0..9999_u64, millis in 0..99_999_u64, micros in 0..9999_u64) {

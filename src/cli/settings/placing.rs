@@ -66,7 +66,7 @@ fn subcommand<'a>(command: &'a Command, argument: &OsStr) -> Option<&'a Command>
 #[cfg(test)]
 mod tests {
     use clap::CommandFactory as _;
-    use proptest::{prelude::*, sample::select, test_runner::RngSeed};
+    use proptest::{prelude::*, sample::select};
 
     use super::*;
     use crate::cli::Cli;
@@ -101,12 +101,7 @@ mod tests {
     fn no_argument_is_lost() {
         let program = Cli::command();
         let words = ["get", "member", "list", "--user", "-o", "--prefix", "--id", "--", "a,", ",b"];
-        let config = ProptestConfig {
-            failure_persistence: None,
-            rng_seed: RngSeed::Fixed(1),
-            ..ProptestConfig::default()
-        };
-        proptest!(config, |(mut typed in prop::collection::vec(select(words.to_vec()), 1..6))| {
+        proptest!(crate::seeded(), |(mut typed in prop::collection::vec(select(words.to_vec()), 1..6))| {
             let line = placed(&program, &typed.join(" "));
             let mut found: Vec<_> = line.split(' ').collect();
             found.sort_unstable();

@@ -86,7 +86,7 @@ fn spoiled(source: &str, value: &OsStr, control: char) -> Fatal {
 #[cfg(test)]
 mod tests {
     use clap::builder::PossibleValuesParser;
-    use proptest::{prelude::*, test_runner::RngSeed};
+    use proptest::prelude::*;
 
     use super::*;
 
@@ -137,11 +137,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig {
-            failure_persistence: None,
-            rng_seed: RngSeed::Fixed(47),
-            ..ProptestConfig::default()
-        })]
+        #![proptest_config(crate::seeded())]
 
         /// White space around a plain value has no effect.
         #[test]

@@ -103,7 +103,7 @@ fn unescape(path: &str) -> PathBuf {
 mod tests {
     use std::collections::BTreeMap;
 
-    use proptest::{prelude::*, test_runner::RngSeed};
+    use proptest::prelude::*;
 
     use super::*;
 
@@ -139,7 +139,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..Default::default() })]
+        #![proptest_config(crate::seeded())]
 
         #[test]
         fn the_lowest_limit_of_nested_cgroups_counts(

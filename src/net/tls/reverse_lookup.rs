@@ -161,14 +161,14 @@ fn arpa_name(address: IpAddr) -> String {
 
 #[cfg(test)]
 mod tests {
-    use proptest::{prelude::*, test_runner::RngSeed};
+    use proptest::prelude::*;
     use simple_dns::{ResourceRecord, rdata::PTR};
     use tokio::net::TcpListener;
 
     use super::*;
 
     proptest! {
-        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..Default::default() })]
+        #![proptest_config(crate::seeded())]
 
         #[test]
         fn all_lines_and_aliases_of_an_address_count(

@@ -131,6 +131,8 @@ mod tests {
     use super::*;
 
     proptest::proptest! {
+        #![proptest_config(crate::seeded())]
+
         #[test]
         fn a_snap_file_counts_only_with_its_checksum(store: Vec<u8>, error in 0..3_u32) {
             drop((decode_snap_file(&store), decode(&store)));

@@ -325,6 +325,8 @@ mod tests {
     }
 
     proptest::proptest! {
+        #![proptest_config(crate::seeded())]
+
         #[test]
         fn no_content_causes_a_panic(index: u64, bytes: Vec<u8>) {
             drop(read(&bytes));

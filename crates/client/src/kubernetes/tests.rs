@@ -2,7 +2,7 @@
 
 use std::{fs, path::Path};
 
-use proptest::{prelude::*, test_runner::RngSeed};
+use proptest::prelude::*;
 use serde_json::json;
 
 use super::*;
@@ -78,11 +78,7 @@ fn yaml_keeps_types_and_commands_no_terminal() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig {
-        rng_seed: RngSeed::Fixed(1),
-        failure_persistence: None,
-        ..ProptestConfig::default()
-    })]
+    #![proptest_config(crate::seeded())]
 
     #[test]
     fn a_damaged_object_stays_text(changes: [(prop::sample::Index, u8); 3]) {

@@ -134,6 +134,8 @@ mod tests {
     }
 
     proptest::proptest! {
+        #![proptest_config(crate::seeded())]
+
         #[test]
         fn no_list_causes_a_panic(list in "([abé ]?=?(http://)?[h\\[:]{0,2}:?[2-3]?,?){0,4}") {
             drop(parse("http://h:1", &list));

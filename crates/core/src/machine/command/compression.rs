@@ -61,7 +61,7 @@ fn as_compressed(data: &Bytes) -> Option<CompressedPayload> {
 
 #[cfg(test)]
 mod tests {
-    use proptest::{collection::vec, prelude::*, test_runner::RngSeed};
+    use proptest::{collection::vec, prelude::*};
     use rand::{SeedableRng as _, rngs::StdRng};
 
     use super::*;
@@ -104,11 +104,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig {
-            rng_seed: RngSeed::Fixed(1),
-            failure_persistence: None,
-            ..ProptestConfig::default()
-        })]
+        #![proptest_config(crate::seeded())]
 
         #[test]
         fn any_block_gives_the_stated_length_or_an_error(

@@ -504,7 +504,7 @@ fn damage() -> impl Strategy<Value = (Index, Index, bool, Vec<u8>)> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(64))]
+    #![proptest_config(ProptestConfig { cases: 64, ..crate::seeded() })]
 
     #[test]
     fn written_content_is_read_back(content in content()) {
@@ -513,7 +513,7 @@ proptest! {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(1500))]
+    #![proptest_config(ProptestConfig { cases: 1500, ..crate::seeded() })]
 
     #[test]
     fn damage_leads_to_errors_at_worst(changes in vec(damage(), 1..6)) {
