@@ -6,8 +6,6 @@
 //! {data-dir}/{id}/watermark-log    last entry that the raft database had synced
 //! {data-dir}/{id}/state-{index}/   state database
 //! {data-dir}/{id}/snap/            snapshots: made, being received, or about to be installed
-//! {data-dir}/{id}/reached-urls     peer URL at which each member was last reached
-//! {data-dir}/{id}/listed-url       this member's peer URL as last given in its flags
 //! ```
 //!
 //! With etcd's command line, `{data-dir}/member/metastore` takes the place of `{data-dir}/{id}`.
@@ -150,18 +148,9 @@ impl DataDir {
         self.root.join("watermark")
     }
 
-    pub fn reached_urls(&self) -> PathBuf {
-        self.root.join("reached-urls")
-    }
-
-    pub fn listed_url(&self) -> PathBuf {
-        self.root.join("listed-url")
-    }
-
-    /// Returns the path of a temporary file that is renamed to [`listed_url`](Self::listed_url)
-    /// once it is written.
-    pub fn listed_url_next(&self) -> PathBuf {
-        self.root.join("listed-url.next")
+    /// Returns the directory of the databases.
+    pub fn root(&self) -> &Path {
+        &self.root
     }
 
     pub fn snap(&self) -> PathBuf {

@@ -7,8 +7,6 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use tempfile::NamedTempFile;
-
 use crate::{error::Fatal, storage::rocks::sync_directory};
 
 /// Name of a file that is written atomically and durably.
@@ -28,6 +26,10 @@ impl Marker {
     pub const COPY_LINEAGE: Self = Self("replaced-lineage");
     /// Ids and URLs of members that the state does not list.
     pub const CONTACTS: Self = Self("contacts");
+    /// Peer URL at which each member was last reached.
+    pub const REACHED_URLS: Self = Self("reached-urls");
+    /// This member's peer URL as its flags named it last. Earlier versions expect no line end.
+    pub const LISTED_URL: Self = Self("listed-url");
     /// Exists once the member knows of its removal, which its own log may lack.
     pub const REMOVED: Self = Self("removed");
     /// Exists once the member knows that its side was founded by accident.
@@ -66,11 +68,19 @@ impl Marker {
         }
     }
 
+    /// Replaces the content by a line.
     pub fn write(self, dir: &Path, line: &str) -> Result<(), Fatal> {
-        let written = NamedTempFile::new_in(dir).and_then(|mut file| {
-            writeln!(file, "{line}")?;
-            file.as_file().sync_all()?;
-            Ok(file.persist(self.path(dir))?)
+        self.replace(dir, &format!("{line}\n"))
+    }
+
+    /// Replaces the content by exactly this text.
+    pub fn replace(self, dir: &Path, text: &str) -> Result<(), Fatal> {
+        // A fixed name, so that the next write reuses the file that a crash has left.
+        let next = self.path(dir).with_extension("next");
+        let written = fs::File::create(&next).and_then(|mut file| {
+            file.write_all(text.as_bytes())?;
+            file.sync_all()?;
+            fs::rename(&next, self.path(dir))
         });
         written.map_err(|cause| self.failure("write", dir, cause))?;
         sync_directory(dir)

@@ -82,7 +82,7 @@ impl Disk {
     /// reached are its contacts.
     pub fn read_damaged(&self, recovered: &Recovered) -> Result<Stored, Fatal> {
         let mut contacts = Marker::CONTACTS.parse(&self.dir, parse_contacts).unwrap_or_default();
-        let reached = read_reached_urls(&DataDir::open(self.dir.clone())?);
+        let reached = read_reached_urls(&self.dir);
         contacts.extend(reached.into_iter().map(|(id, url)| ClusterEntry { id, url }));
         Ok(Stored {
             agreement: self.read_agreement(recovered)?,

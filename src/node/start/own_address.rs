@@ -13,14 +13,7 @@
 //! A member also stores the URL at which each member was last reached, its own included. So a list
 //! of members with wrong URLs does no harm even if all members restart.
 
-use std::{
-    collections::BTreeMap,
-    fs,
-    io::{self, Write as _},
-    path::Path,
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
 
 use tokio::{task::spawn_blocking, time::sleep};
 
@@ -34,7 +27,7 @@ use crate::{
     lifecycle::ASSIGNED_IDS,
     machine,
     net::listener::{self, Sockets, Unbound},
-    node::{Parts, data_dir::DataDir, handle::Running},
+    node::{Parts, handle::Running, markers::Marker},
     proto::{Member, Members, SetClientUrl, SetPeerUrl, command::Op, outcome},
 };
 
@@ -74,7 +67,7 @@ impl Parts {
 
     /// Returns the URL at which each member was last reached before this start.
     pub(in crate::node) fn stored_reached_urls(&self) -> BTreeMap<u64, String> {
-        read_reached_urls(&self.data_dir)
+        read_reached_urls(self.data_dir.root())
     }
 
     /// Returns the URL at which this member was last reached before this start.
@@ -90,14 +83,15 @@ impl Parts {
             if urls == stored {
                 continue;
             }
-            let path = self.data_dir.reached_urls();
+            let dir = self.data_dir.root().to_owned();
             let text = encode_urls(&urls);
-            let write = move || replace_file(&path, &path.with_extension("next"), &text);
-            match spawn_blocking(write).await.unwrap_or_else(|gone| Err(io::Error::other(gone))) {
-                Ok(()) => stored = urls,
-                Err(error) => {
-                    slog::warn!(self.logger, "cannot store the members' URLs"; "error" => %error);
+            match spawn_blocking(move || Marker::REACHED_URLS.replace(&dir, &text)).await {
+                Ok(Ok(())) => stored = urls,
+                Ok(Err(Fatal { what, .. })) => {
+                    slog::warn!(self.logger, "cannot store the members' URLs"; "error" => what);
                 }
+                // The runtime is being stopped.
+                Err(_) => return,
             }
         }
     }
@@ -110,7 +104,7 @@ impl Parts {
     /// Returns the URL in the flags when they were last used. If no start has recorded it yet, as
     /// with restored data, returns the URL at the founding of the cluster.
     fn remembered_url(&self) -> Option<String> {
-        let noted = fs::read_to_string(self.data_dir.listed_url()).ok();
+        let noted = Marker::LISTED_URL.read(self.data_dir.root()).unwrap_or_default();
         let founded_as = || self.lifecycle.ask(|lifecycle| lifecycle.founding_url(self.config.id));
         noted.filter(|url| !url.is_empty()).or_else(founded_as)
     }
@@ -124,9 +118,8 @@ impl Parts {
         if remembered.as_ref() == Some(&listed) || (remembered.is_some() && listed != url) {
             return;
         }
-        let (path, next) = (self.data_dir.listed_url(), self.data_dir.listed_url_next());
-        if let Err(error) = replace_file(&path, &next, &listed) {
-            slog::warn!(self.logger, "cannot store this member's URL"; "error" => %error);
+        if let Err(Fatal { what, .. }) = Marker::LISTED_URL.replace(self.data_dir.root(), &listed) {
+            slog::warn!(self.logger, "cannot store this member's URL"; "error" => what);
         }
     }
 
@@ -370,17 +363,8 @@ impl Parts {
 
 /// Returns the URL at which each member was last reached. These are only hints, so a file that is
 /// missing or damaged stops nothing.
-pub(super) fn read_reached_urls(data_dir: &DataDir) -> BTreeMap<u64, String> {
-    decode_urls(&fs::read_to_string(data_dir.reached_urls()).unwrap_or_default())
-}
-
-/// Replaces a file atomically, by way of the temporary file `next`.
-fn replace_file(path: &Path, next: &Path, text: &str) -> io::Result<()> {
-    let mut file = fs::File::create(next)?;
-    file.write_all(text.as_bytes())?;
-    file.sync_all()?;
-    fs::rename(next, path)?;
-    path.parent().map_or(Ok(()), |dir| fs::File::open(dir)?.sync_all())
+pub(super) fn read_reached_urls(dir: &Path) -> BTreeMap<u64, String> {
+    Marker::REACHED_URLS.parse(dir, |text| Some(decode_urls(text))).unwrap_or_default()
 }
 
 /// Returns one line `ID URL` for each member.
