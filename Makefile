@@ -152,7 +152,7 @@ lifecycle: deps ## explore the life of members: every order of DEPTH=n actions, 
 	LIFECYCLE_DEPTH=$(DEPTH) LIFECYCLE_WALKS=$(WALKS) $(CARGO) test --test lifecycle -- --nocapture
 
 mutants: deps ## mutation testing: check that the tests find each seeded bug (MUTANTS=Name,... for some)
-	$(CARGO) test --features mutants --example mutants -- \
+	$(CARGO) test --features mutants --example mutants $(ARGS) -- \
 		the_tests_find_every_mutant --exact --nocapture
 
 # Jobs that run real processes are in a separate program, metastore-proof.

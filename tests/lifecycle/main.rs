@@ -112,9 +112,15 @@ fn explore(before: &World, depth: u64, trace: &RefCell<Vec<String>>) -> u64 {
     checked
 }
 
+/// Has a test of its own, because this shape is enough to find the seeded bugs.
 #[test]
-fn the_rules_hold_in_every_order_of_actions() {
-    explore_all(&SHAPES, empty);
+fn the_rules_hold_in_every_order_of_actions_for_three_founders() {
+    explore_all(&SHAPES[..1], empty);
+}
+
+#[test]
+fn the_rules_hold_in_every_order_of_actions_for_other_shapes() {
+    explore_all(&SHAPES[1..], empty);
 }
 
 #[test]

@@ -59,8 +59,8 @@ use nix::{
 /// Number of simulated clusters, one of which must show a bug: as many as `make test` runs.
 const SEEDS: u64 = 500;
 
-/// Number of simulated clusters that must pass without a bug. The simulator's own test runs all `SEEDS`
-/// that way, on all processors; one process may need longer than `PATIENCE` for them.
+/// Number of simulated clusters that must pass without a bug. The simulator's own test runs more
+/// of them that way, on all processors.
 const CONTROL_SEEDS: u64 = 50;
 
 /// Time after which a process is killed. Much longer than any process needs.
@@ -139,7 +139,7 @@ impl Check {
     fn filter(self) -> &'static str {
         match self {
             Self::Simulator => "simulator_runs_until_a_seed_fails",
-            Self::Lifecycle => "lifecycle::the_rules_hold_in_every_order_of_actions",
+            Self::Lifecycle => "lifecycle::the_rules_hold_in_every_order_of_actions_for_three",
             Self::Healing => "lifecycle::healing::",
             Self::MachineModel => "machine_model::the_state_machine_in_memory_matches_the_model",
             Self::MachineScripts => "machine_scripts::",
