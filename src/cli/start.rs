@@ -59,16 +59,18 @@ pub(super) fn find_member(config: &mut Config) -> Result<(), Fatal> {
     let dir = MemberDir::new(&config.data_dir)?;
     let nested = MemberDir::new(&numbered)?;
     if nested.has_etcd_member() {
-        return nested.settle().map(drop);
+        nested.settle()?;
+        return nested.keep_etcd_out();
     }
     if !dir.has_etcd_member() {
         // A member that joins founds nothing, so nobody can take it for that etcd's successor.
         if !config.join && dir.has_etcd_data() && !dir.has_own_data() {
-            refuse_etcd_dir(&config.data_dir)?;
+            return Err(etcd_dir_refusal(&config.data_dir));
         }
         return [numbered, dir.data()].iter().try_for_each(|target| check_not_restoring(target));
     }
     dir.settle()?;
+    dir.keep_etcd_out()?;
     let root = config.data_dir.display();
     let assigned = replacement::finish_setting_aside(&dir.data())?;
     match stored_member_id(&dir.data())?.or(assigned) {
@@ -91,19 +93,20 @@ pub(super) fn find_member(config: &mut Config) -> Result<(), Fatal> {
     Ok(())
 }
 
-/// Refuses to found an empty cluster beside the data of a stopped or restored etcd.
-fn refuse_etcd_dir(dir: &Path) -> Result<(), Fatal> {
-    let Ok(files) = EtcdDir::open(dir, None) else { return Ok(()) };
+/// Returns the refusal to found an empty cluster beside the data of an etcd. That etcd may be running,
+/// or have its log elsewhere, so its files need not be readable.
+fn etcd_dir_refusal(dir: &Path) -> Fatal {
+    let is_restored = EtcdDir::open(dir, None).is_ok_and(|files| files.is_unused());
     let dir = dir.display();
-    let remedy = if files.is_unused() {
+    let remedy = if is_restored {
         format!("start it once with `metastore etcd --data-dir {dir}` and etcd's other flags")
     } else {
         format!("import them: metastore snapshot import {dir} --data-dir NEW")
     };
-    Err(Fatal::new(
+    Fatal::new(
         format!("{dir} holds the data of an etcd, which has another format"),
         format!("{remedy}; for an empty store, name another --data-dir"),
-    ))
+    )
 }
 
 /// Runs the node. All log lines are written when this function returns.

@@ -9,7 +9,7 @@
 //! ```
 //!
 //! With etcd's command line, `{data-dir}/member/metastore` takes the place of `{data-dir}/{id}`.
-//! State directories other than the live one, and all snapshots, are deleted at start. Only a
+//! Its state directories other than the live one, and all snapshots, are deleted at start. Only a
 //! snapshot that has arrived in part stays, so that its transfer can resume.
 
 use std::{
@@ -157,12 +157,12 @@ impl DataDir {
         self.root.join(SNAP)
     }
 
-    /// Deletes the leftovers of a crash: all state directories except the live one, and every
-    /// snapshot that no transfer can resume from. Other people's files stay.
+    /// Deletes the leftovers of a crash: former and unfinished state directories, and every snapshot
+    /// that no transfer can resume from. Other people's files stay.
     pub fn sweep(&self, live: Option<&str>) -> Result<(), Fatal> {
         let unreadable = |cause| Fatal::storage(format!("list {}", self.root.display()), cause);
         let mut leftovers = own_files::states(&self.root).map_err(unreadable)?;
-        leftovers.retain(|state| !live.is_some_and(|live| state.ends_with(live)));
+        leftovers.retain(|state| is_leftover(state, live));
         leftovers.extend(own_files::snapshots(&self.root).map_err(unreadable)?);
         leftovers.retain(|path| !snapshot::is_resumable(path));
         leftovers.iter().try_for_each(|path| remove(path))
@@ -211,6 +211,16 @@ impl DataDir {
             .map_err(|e| Fatal::storage(format!("rename {}", dir.display()), e))?;
         sync_directory(&self.root)
     }
+}
+
+/// Returns whether a crash can have left this state directory beside the live one. A later state was
+/// never opened, and so still has its hashes. Without them it is somebody's copy, named by a date.
+fn is_leftover(state: &Path, live: Option<&str>) -> bool {
+    let index = |name: &str| name.strip_prefix("state-")?.parse::<u64>().ok();
+    let name = state.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+    let newest = live.and_then(index).unwrap_or_default().max(raftlog::FOUNDING_POSITION.index);
+    let is_later = index(name).is_some_and(|index| index > newest);
+    live != Some(name) && (!is_later || state.join(sums::SUMS).exists())
 }
 
 /// Returns the free space on the disk of a directory; `u64::MAX` if its file system does not tell.
@@ -273,6 +283,16 @@ mod tests {
         }
         data_dir.sweep(None).unwrap();
         assert_eq!(dirs.map(|dir| dir.exists()), [true, false]);
+    }
+
+    #[test]
+    fn a_start_keeps_a_copy_of_the_state_that_is_named_by_a_date() {
+        let (root, data_dir, never_opened) = received();
+        let names = ["state-1", "state-5", "state-20240101"];
+        names.iter().for_each(|name| drop(data_dir.create_state(name).unwrap()));
+        data_dir.sweep(Some("state-5")).unwrap();
+        assert_eq!(names.map(|name| root.path().join(name).exists()), [false, true, true]);
+        assert!(!never_opened.exists());
     }
 
     #[test]

@@ -158,6 +158,15 @@ impl MemberDir {
                     "move {theirs} away to keep the former, or restore into an empty directory"
                 ),
             )
+        } else if let Some(id) = self.numbered().first() {
+            // Both start beside the other's files, so nothing tells which came first.
+            Fatal::new(
+                format!(
+                    "{root} holds data of metastore in {root}/{id}, and of an etcd in {theirs}"
+                ),
+                "keep both, because each may have writes that the other lacks; move one elsewhere, \
+                 and go on with the other",
+            )
         } else {
             Fatal::new(
                 format!("{root} holds data of metastore, and an etcd was started on it later"),
@@ -260,6 +269,20 @@ impl MemberDir {
 
     fn stand_ins(&self) -> Vec<Step> {
         [ETCD_DATABASE, WAL_STAND_IN].map(|name| Step::CreateDir(self.member().join(name))).into()
+    }
+
+    /// Returns whether there are data without the stand-in for etcd's log. A script may have deleted it
+    /// to wipe the member. But some back-up programs leave out empty directories too, so the data stay.
+    pub fn has_lost_stand_in(&self) -> bool {
+        is_filled(&self.data()) && !self.member().join(WAL_STAND_IN).exists()
+    }
+
+    /// Returns whether a path, which need not exist, leads into `member`.
+    pub fn encloses(&self, path: &Path) -> bool {
+        let path = std::path::absolute(path).unwrap_or_default();
+        let existing = path.ancestors().find_map(|above| above.canonicalize().ok());
+        let member = self.member().canonicalize().ok();
+        existing.zip(member).is_some_and(|(existing, member)| existing.starts_with(member))
     }
 
     /// Creates the stand-ins that keep etcd from starting on the directory, if they are missing.

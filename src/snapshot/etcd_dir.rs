@@ -52,6 +52,10 @@ impl Import {
             return Err(Fatal::new(what, "start the member on it; it needs no import"));
         }
         own.check_unmixed(false)?;
+        if own.encloses(&self.data_dir) {
+            let what = format!("--data-dir {} lies among etcd's files", self.data_dir.display());
+            return Err(Fatal::new(what, "name a directory outside of `member`"));
+        }
         let source = EtcdDir::open(&self.source, self.wal_dir.as_deref())?;
         let (members, Imported { revision, keys, leases, .. }) =
             MemberDir::new(&self.data_dir)?.create(|dir| source.import_to(dir))?;

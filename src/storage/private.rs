@@ -117,6 +117,7 @@ fn holds_only_members(dir: &Path) -> bool {
     let is_member = |entry: io::Result<fs::DirEntry>| {
         entry.is_ok_and(|entry| {
             entry.file_name().to_str().is_some_and(|name| name.parse::<u64>().is_ok())
+                && entry.path().join(own_files::RAFT).is_dir()
                 && entry.metadata().is_ok_and(|metadata| metadata.uid() == owner)
         })
     };
@@ -179,13 +180,16 @@ mod tests {
 
     #[test]
     fn a_parent_directory_with_other_files_is_not_made_private() {
-        let home = tempfile::tempdir().unwrap();
-        set(home.path(), 0o755);
-        let root = home.path().join("1");
-        close_to_others(&root).expect("there is none yet");
-        fs::create_dir(&root).unwrap();
-        fs::write(home.path().join("notes"), "").unwrap();
-        close_to_others(&root).unwrap();
-        assert_eq!((mode(home.path()), mode(&root)), (0o755, 0o700));
+        for foreign in ["notes", "2024"] {
+            let home = tempfile::tempdir().unwrap();
+            set(home.path(), 0o755);
+            let root = home.path().join("1");
+            close_to_others(&root).expect("there is none yet");
+            fs::create_dir_all(root.join("raft")).unwrap();
+            set(&root, 0o755);
+            fs::create_dir(home.path().join(foreign)).unwrap();
+            close_to_others(&root).unwrap();
+            assert_eq!((mode(home.path()), mode(&root)), (0o755, 0o700), "{foreign}");
+        }
     }
 }

@@ -14,7 +14,8 @@
 
 use std::fs::{self, File};
 
-use metastore::{proto::LogPosition, raftlog::Persist};
+use metastore::{proto::LogPosition, raftlog::Persist, storage::sums::store_sums};
+use sha2::{Digest as _, Sha256};
 
 use crate::{
     disk::{Disk, hard_state, put_entry},
@@ -70,6 +71,9 @@ fn interrupted(cluster: &Cluster, step: Step) -> Disk {
         machine.apply(&entries).expect("entries of a log");
         machine.engine().checkpoint(&image).expect("a checkpoint");
     });
+    // Every received snapshot has a list of hashes.
+    let hash = Sha256::digest(fs::read(image.join("CURRENT")).expect("a file of the image"));
+    store_sums(&image, [("CURRENT", hash.into())]).expect("store the hash");
     fs::remove_dir_all(disk.path("scratch")).expect("delete what was checkpointed");
 
     if step == Step::Receiving {

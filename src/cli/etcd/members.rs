@@ -30,6 +30,12 @@ pub(super) fn identify(given: &mut Given, config: &mut Config) -> Result<(), Fat
     if dir.settle()? {
         given.warnings.push(format!("moved the data of this member to {}", own.dir.display()));
     }
+    if dir.has_lost_stand_in() {
+        given.warnings.push(format!(
+            "member/wal was deleted, but the data are still in {}; deleting `member` wipes a member",
+            own.dir.display()
+        ));
+    }
     config.cluster.clear();
     if let Some(healing) = &mut config.healing {
         healing.peer_urls = checked(PEER_URLS, &advertised(given, PEER_URLS, "listen-peer-urls"))?;

@@ -200,6 +200,49 @@ async fn nothing_advises_importing_the_store_that_etcd_founded_beside_earlier_da
 }
 
 #[tokio::test]
+async fn the_files_of_an_etcd_are_never_taken_for_worthless() {
+    let Some(_) = installed(&["etcd"]) else { return };
+    let site = Site::new();
+    let etcd = real_etcd(&site).await;
+    site.save(0, "old");
+    // The running etcd has locked its database.
+    let own = start_as_metastore(&site, &["--data-dir=m0.etcd"]);
+    site.ends(0, own, 1, "holds the data of an etcd").await;
+    assert_eq!(names(&site.place.path("m0.etcd")), ["member"]);
+    drop(etcd);
+
+    let import = site.snapshot("import m0.etcd --data-dir m0.etcd/member/wal/new");
+    assert!(import.as_ref().is_err_and(|it| it.contains("lies among etcd's files")), "{import:?}");
+    site.snapshot("restore old --data-dir m0.etcd").expect("restore beside etcd's files");
+    site.refuses(0, &[], "keep both").await;
+}
+
+#[tokio::test]
+async fn deleted_stand_ins_come_back_with_either_command_line() {
+    let site = Site::new();
+    save_two(&site).await;
+    drop(site.serve(0, &[]).await);
+    let database = site.place.path("m0.etcd/member/snap/db");
+    let wipe = || site.tool("rm", "-r m0.etcd/member/snap m0.etcd/member/wal").expect("delete");
+    let warning = "deleting `member` wipes a member";
+    assert!(!site.log(0).contains(warning));
+
+    wipe();
+    let member = site.serve(0, &[]).await;
+    assert!(database.is_dir() && site.log(0).contains(warning), "{}", site.log(0));
+    member.terminate().await;
+
+    wipe();
+    let member = start_as_metastore(&site, &["--data-dir=m0.etcd"]);
+    wait_for(&site.endpoint(0), "/health").await;
+    member.terminate().await;
+    assert!(database.is_dir());
+    site.tool("cp", "old m0.etcd/member/snap/db").expect("copy a back-up");
+    let own = start_as_metastore(&site, &["--data-dir=m0.etcd"]);
+    site.ends(0, own, 1, "was copied in place of etcd's database").await;
+}
+
+#[tokio::test]
 async fn the_own_command_line_opens_both_layouts_and_founds_nothing_beside_them() {
     let site = Site::new();
     write_earlier_layout(&site).await;
