@@ -11,7 +11,7 @@ const REPLACE: &str = "remove it from the cluster and add it again under a new i
 
 /// Ways to read the data of a member in doubt.
 const KEEP: &str = "keep its data directory, which may hold writes that the others lack (stale \
-    reads and `snapshot save` show its state)";
+    reads and `snapshot save` show its state, unless they need a password: then force it)";
 
 /// Ways to continue from a single member.
 const RECOVER: &str = "restore its snapshot, or start it once with --force-new-cluster";
@@ -98,15 +98,6 @@ pub(super) fn older_copy(
     )
 }
 
-pub(super) fn other_log(leader: u64) -> String {
-    format!(
-        "member {} leads with another log than this member has committed: older copies of data \
-         directories have gone on without the rest; {KEEP}; stop all members, and recover from the \
-         right one ({RECOVER})",
-        name(leader)
-    )
-}
-
 /// Explains the mark of a member whose side has lost to a rival.
 pub(super) fn outranked(id: u64, mark: Mark) -> String {
     let id = name(id);
@@ -114,6 +105,13 @@ pub(super) fn outranked(id: u64, mark: Mark) -> String {
         Mark::FoundedTwice => (
             format!("the cluster was founded twice: member {id} began without data, beside others"),
             "remove the file `founded-twice` of each member on this side",
+        ),
+        Mark::Diverged => (
+            format!(
+                "the cluster goes on with another log than member {id}: older copies of data \
+                 directories have formed a quorum"
+            ),
+            "start this member with --force-new-cluster",
         ),
         _ => (
             format!(
@@ -129,17 +127,23 @@ pub(super) fn outranked(id: u64, mark: Mark) -> String {
     )
 }
 
-/// Describes a rival. `is_forced` says whether the sides have parted by a force.
-fn two_sides(rival: &Report, is_forced: bool) -> String {
-    let parted = if is_forced { "split by a force" } else { "founded twice" };
+/// Describes a rival, and how it has parted from this member.
+fn two_sides(rival: &Report, own: &Report) -> String {
+    let parted = if rival.has_other_history(own) {
+        "split by older copies of data directories"
+    } else if rival.lineage.shares_founding(&own.lineage) {
+        "split by a force"
+    } else {
+        "founded twice"
+    };
     format!("the cluster was {parted}: {} has another log than this member", place(rival))
 }
 
-pub(super) fn rival_with_quorum(rival: &Report, is_forced: bool) -> String {
+pub(super) fn rival_with_quorum(rival: &Report, own: &Report) -> String {
     format!(
         "{}, and a quorum; this member acknowledges nothing meanwhile; {KEEP}; stop all members \
          of the side that is wrong, and the other side serves by itself",
-        two_sides(rival, is_forced)
+        two_sides(rival, own)
     )
 }
 
@@ -152,11 +156,8 @@ pub(super) fn listed_elsewhere(peer: &Report) -> String {
     )
 }
 
-pub(super) fn harmless_rival(rival: &Report, is_forced: bool) -> String {
-    format!(
-        "{}; keep the data of both, and stop the side that is wrong",
-        two_sides(rival, is_forced)
-    )
+pub(super) fn harmless_rival(rival: &Report, own: &Report) -> String {
+    format!("{}; keep the data of both, and stop the side that is wrong", two_sides(rival, own))
 }
 
 /// `new_cluster_id` is set if a rival keeps the former one.

@@ -29,8 +29,7 @@ impl Lifecycle {
         let peers = survey.running(Some(cluster_id));
         let mut working = peers.clone().filter(|peer| survey.has_quorum(peer, None));
         let is_own_side = |peer: &&Report| {
-            (peer.lineage.fits(&own.lineage) && !peer.has_removed(id))
-                || mutant!(RefuseForceBesideRival)
+            (peer.fits(&own) && !peer.has_removed(id)) || mutant!(RefuseForceBesideRival)
         };
         if let Some(peer) = working.clone().find(is_own_side) {
             return effects.push(Effect::Refuse(advice::force_beside_quorum(peer)));

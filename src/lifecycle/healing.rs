@@ -154,7 +154,7 @@ impl Lifecycle {
         }
         let own = self.own_report();
         let working = survey.running(self.cluster_id()).filter(|it| survey.has_quorum(it, None));
-        let side = working.max_by_key(|peer| peer.lineage.fits(&own.lineage));
+        let side = working.max_by_key(|peer| peer.fits(&own));
         if let Some(side) = side.filter(|_| self.wants_admission()) {
             self.apply(side, survey, effects);
         } else if self.doubt().is_none() && has_lost_majority(&own, survey) {
@@ -165,7 +165,8 @@ impl Lifecycle {
     /// Sends the application to the leader of a member's side.
     fn apply(&mut self, side: &Report, survey: &Survey, effects: &mut Vec<Effect>) {
         let Some(applicant) = &self.options.applicant else { return };
-        if self.own_data().is_some_and(|lineage| !lineage.fits(&side.lineage)) {
+        let is_parted = self.replicated.is_some() && !side.fits(&self.own_report());
+        if is_parted || self.own_data().is_some_and(|lineage| !lineage.fits(&side.lineage)) {
             return effects.push(Effect::Warn(advice::unfit_rival(side)));
         }
         // Taking turns gets past a former leader that does not know of its successor yet.

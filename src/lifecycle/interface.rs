@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use super::{Applicant, Forks, Lineage, Survey};
+use super::{Applicant, Forks, Lineage, ReportedStates, Survey};
 #[cfg(doc)]
 use super::{Lifecycle, forced_members};
 use crate::{
@@ -50,6 +50,8 @@ pub enum Mark {
     FoundedTwice,
     /// The force with this fork has replaced its side, which could otherwise elect a leader again.
     Superseded(u64),
+    /// Its cluster goes on with another log, because older copies have formed a quorum.
+    Diverged,
     /// A force is under way, so that the log may have commits that no quorum has made.
     Forcing,
 }
@@ -68,6 +70,8 @@ pub struct Stored {
     pub marks: BTreeSet<Mark>,
     /// Names and lineages of the data that it has set aside.
     pub copies: Vec<(String, Lineage)>,
+    /// Limits of what its peers can know of it.
+    pub reported: ReportedStates,
 }
 
 /// Summary of the log and the state of a member that belongs to a cluster.
@@ -106,8 +110,10 @@ pub enum Event {
     Called(u64, String),
     /// This peer has refused a stream, because it knows that this member has had this state.
     Outdated(u64, DurableState),
-    /// The log of this leader contradicts an entry that this member has committed.
-    Contradicted(u64),
+    /// These peers have admitted a stream. Its messages wait for the effects of this event.
+    StreamsAdmitted(BTreeSet<u64>),
+    /// The log of a leader contradicts an entry that this member has committed.
+    Contradicted,
     /// This member has applied its own removal.
     Removed,
 }
@@ -122,6 +128,8 @@ pub enum Effect {
     StoreLineage(Lineage),
     /// Replace [`Stored::contacts`].
     StoreContacts(Vec<ClusterEntry>),
+    /// Replace [`Stored::reported`].
+    StoreReported(ReportedStates),
     /// Add to [`Stored::marks`], in place of a mark of the same kind.
     Mark(Mark),
     /// Remove from [`Stored::marks`].

@@ -11,6 +11,7 @@
 //! A member learns of the others by a [`Survey`]: it asks everyone that it knows for a report, and
 //! then everyone that those know. Reports whose [`Lineage`]s fit together form a *side*. A side
 //! *has a quorum* if a majority of its voters has answered. Sides under one cluster id are *rivals*.
+//! Older copies that have gone on keep their lineage, so [`ReportedStates`] tell those sides apart.
 //!
 //! # Rules
 //!
@@ -40,6 +41,8 @@ mod forcing;
 mod healing;
 mod interface;
 mod lineage;
+mod reported;
+mod rollback;
 mod standing;
 mod survey;
 
@@ -49,7 +52,7 @@ use crate::{
     config::{ClusterEntry, is_https},
     machine,
     proto::{self, FoundingHello, FoundingRecord, Identity, Member, Members},
-    raftlog::FOUNDING_POSITION,
+    raftlog::{DurableState, FOUNDING_POSITION},
 };
 
 pub use admission::{ASSIGNED_IDS, AdmissionStep, Admissions, Evidence};
@@ -57,9 +60,11 @@ pub use forcing::forced_members;
 pub use healing::{Applicant, Damage};
 pub use interface::{Effect, Event, Mark, Options, Plan, Replicated, Stored};
 pub use lineage::{Forks, Lineage};
+pub use reported::ReportedStates;
 pub use survey::{Report, Survey, Unanswered};
 
 use bootstrap::Bootstrap;
+use rollback::{Histories, Rollback};
 use standing::Rivalry;
 
 /// Maximum number of contacts, and of callers. Anybody at the peer port can add one.
@@ -88,6 +93,13 @@ pub struct Lifecycle {
     /// sight: the only witness of a lost disk may be down for a moment.
     withdrawal: Option<String>,
     rivalry: Option<Rivalry>,
+    reported: ReportedStates,
+    /// Rollbacks that the last survey has shown.
+    rollbacks: Vec<Rollback>,
+    /// Histories that this member follows, according to the last survey.
+    histories: Histories,
+    /// Whether the last survey has found a member of any cluster.
+    sees_cluster: bool,
     copies: Vec<(String, Lineage)>,
     /// Random number by which a leader recognizes this process at its URL.
     ticket: u64,
@@ -102,7 +114,7 @@ pub struct Lifecycle {
 impl Lifecycle {
     /// Continues from the content of the disk.
     pub fn new(mut options: Options, stored: Stored, replicated: Option<Replicated>) -> Self {
-        let Stored { agreement, lineage, contacts, marks, copies } = stored;
+        let Stored { agreement, lineage, contacts, marks, copies, reported } = stored;
         // Contacts and damage are both proof that a cluster exists.
         let knows_cluster = |it: &Applicant| it.damage.is_some() || !contacts.is_empty();
         if options.applicant.as_ref().is_some_and(knows_cluster) {
@@ -111,6 +123,10 @@ impl Lifecycle {
         // A lineage without data, or of another incarnation, is the rest of an abandoned attempt.
         let own = Lineage::of_member(options.id, agreement.incarnation);
         let is_current = replicated.is_some() && lineage.includes(&own);
+        let reported = match &replicated {
+            Some(replicated) => reported.at_start(replicated.durable_state),
+            None => ReportedStates::default().at_start(DurableState::default()),
+        };
         let mut lifecycle = Self {
             bootstrap: Bootstrap::new(options.id, options.listed.clone(), agreement),
             lineage: if is_current { lineage } else { own },
@@ -123,6 +139,10 @@ impl Lifecycle {
             callers: BTreeSet::new(),
             withdrawal: None,
             rivalry: None,
+            reported,
+            rollbacks: Vec::new(),
+            histories: Histories::new(),
+            sees_cluster: false,
             copies,
             ticket: options.seed.max(1),
             is_outdated: false,
@@ -146,8 +166,15 @@ impl Lifecycle {
     /// Handles an event.
     pub fn handle(&mut self, event: Event, effects: &mut Vec<Effect>) {
         match event {
-            Event::Started => self.check_marks(effects),
-            Event::Surveyed(survey) => self.decide(&survey, effects),
+            Event::Started => {
+                effects.push(Effect::StoreReported(self.reported.clone()));
+                self.check_marks(effects);
+            }
+            Event::Surveyed(mut survey) => {
+                if self.separate_histories(&mut survey) {
+                    self.decide(&survey, effects);
+                }
+            }
             Event::Declined(record, declined) => self.leave_record(&record, &declined, effects),
             Event::BindAnswered(url, answer) => self.finish_joining(&url, answer, effects),
             Event::AdmissionAnswered(answer) => self.take_admission(answer, effects),
@@ -157,18 +184,26 @@ impl Lifecycle {
                     self.callers.insert(url);
                 }
             }
+            // A copy that serves may be that peer's rival. A survey shows it.
+            Event::Outdated(peer, _) if self.has_served && self.reported.limit(peer).is_some() => {}
             Event::Outdated(peer, known) => {
                 if let Some(older_copy) = self.older_copy(peer, &known) {
                     self.withdraw_outdated(&older_copy, effects);
                 }
             }
-            Event::Contradicted(leader) => self.withdraw(advice::other_log(leader), effects),
+            Event::StreamsAdmitted(peers) => {
+                if peers.into_iter().filter(|peer| self.reported.lift(*peer)).count() > 0 {
+                    effects.push(Effect::StoreReported(self.reported.clone()));
+                }
+            }
+            Event::Contradicted => self.diverge(effects),
             Event::Removed => self.leave(effects),
         }
     }
 
     fn decide(&mut self, survey: &Survey, effects: &mut Vec<Effect>) {
         self.surveys = self.surveys.saturating_add(1);
+        self.sees_cluster = survey.running(None).next().is_some();
         if let Some(cluster_id) = self.cluster_id().filter(|_| self.needs_force()) {
             self.force(cluster_id, survey, effects);
         } else if self.is_homeless() {
@@ -206,12 +241,21 @@ impl Lifecycle {
         self.withdrawal.as_deref().or(self.rivalry.as_ref().map(|rivalry| rivalry.why.as_str()))
     }
 
+    /// Returns whether this member joins, or may be outside of a cluster that exists. Only a survey
+    /// tells a wiped or added member with the flags of a founder from a real one.
+    pub fn is_outsider(&self) -> bool {
+        let knows_cluster = self.sees_cluster || self.withdrawal.is_some();
+        let may_be_outside = self.replicated.is_none() && (self.surveys == 0 || knows_cluster);
+        self.options.plan == Plan::Join || may_be_outside
+    }
+
     /// Returns whether a survey may change anything although streams to all peers are open.
     pub fn is_watchful(&self) -> bool {
         let is_listed = |url: &String| self.listed_urls().contains(url);
         !self.runs
             || self.doubt().is_some()
             || self.wants_admission()
+            || self.rollbacks.iter().any(|rollback| rollback.has_gone_on)
             || !self.contacts.is_empty()
             || !self.callers.iter().all(is_listed)
     }
@@ -255,6 +299,9 @@ impl Lifecycle {
             hello.applied_index = replicated.applied_index;
             hello.members = Some(self.lineage.complete(&replicated.members));
             hello.peer_states = Some(proto::PeerStates::from(&*replicated.peer_states));
+            let reported = self.reported.to_report(self.options.id, replicated.durable_state);
+            hello.reported_states = Some(reported);
+            hello.has_served = self.has_served;
         }
         hello
     }
@@ -267,6 +314,11 @@ impl Lifecycle {
     /// Returns the lineage that this member presents when it opens a stream.
     pub fn lineage(&self) -> &Lineage {
         &self.lineage
+    }
+
+    /// Returns the limits of the durable states that this member presents when it opens a stream.
+    pub fn reported_states(&self) -> &ReportedStates {
+        &self.reported
     }
 
     /// Returns whether a stream with this lineage may be read. Stores the lineage of a member first.
@@ -339,7 +391,8 @@ impl Lifecycle {
     }
 
     fn own_report(&self) -> Report {
-        Report::new(self.hello(), None)
+        let is_diverged = self.marks.contains(&Mark::Diverged);
+        Report { histories: self.histories.clone(), is_diverged, ..Report::new(self.hello(), None) }
     }
 
     /// Adds contacts. The newest stay if there are too many.

@@ -84,6 +84,7 @@ impl Lifecycle {
             self.mark(mark, effects);
             self.withdraw(advice::outranked(self.options.id, mark), effects);
         }
+        self.check_histories(&own, survey, effects);
         self.update_contacts(effects);
         if self.withdrawal.is_none() {
             self.review_rivals(&own, survey, effects);
@@ -102,11 +103,10 @@ impl Lifecycle {
     ) -> Option<Fatal> {
         let own = self.own_report();
         let witnesses = survey.running(self.cluster_id());
-        let (witness, older_copy) =
-            witnesses.filter(|peer| peer.lineage.fits(&own.lineage)).find_map(|peer| {
-                let known = PeerStates::from(peer.hello.peer_states.clone()?);
-                Some((peer, self.older_copy(peer.hello.member_id, known.of(self.options.id)?)?))
-            })?;
+        let (witness, older_copy) = witnesses.filter(|peer| peer.fits(&own)).find_map(|peer| {
+            let known = PeerStates::from(peer.hello.peer_states.clone()?);
+            Some((peer, self.older_copy(peer.hello.member_id, known.of(self.options.id)?)?))
+        })?;
         if !self.runs && !self.heals() && survey.has_quorum(witness, None) {
             return Some(older_copy);
         }
@@ -141,16 +141,20 @@ impl Lifecycle {
             (survey.has_quorum(rival, None) || mutant!(YieldWithoutQuorum))
                 && !(has_quorum && (outranking(own, rival).is_some() || mutant!(ServeBesideRival)))
         });
-        let is_forced = |rival: &Report| rival.lineage.shares_founding(&own.lineage);
-        if let Some(rival) = threat.or_else(|| self.former_cluster(&self.own_urls(), own, survey)) {
+        // Only a survey tells a member of another history not to follow this one, so a start leaves it
+        // the time for that.
+        let is_unaware = |rival: &&Report| rival.has_other_history(own) && !rival.has_withdrawn();
+        let unaware = rivals.clone().find(is_unaware).filter(|_| !self.runs);
+        let former = self.former_cluster(&self.own_urls(), own, survey);
+        let cause = threat
+            .map(|rival| (rival, advice::rival_with_quorum(rival, own)))
+            .or_else(|| former.map(|peer| (peer, advice::listed_elsewhere(peer))))
+            .or_else(|| unaware.map(|rival| (rival, advice::harmless_rival(rival, own))));
+        if let Some((rival, why)) = cause {
             // The next start must find the rival before it serves.
             let listed = self.listed_urls();
             let unlisted = entries(&rival.members().members).filter(|it| !listed.contains(&it.url));
             self.remember(unlisted, effects);
-            let why = match threat {
-                Some(_) => advice::rival_with_quorum(rival, is_forced(rival)),
-                None => advice::listed_elsewhere(rival),
-            };
             effects.push(Effect::Warn(why.clone()));
             self.rivalry = Some(Rivalry { why, calm_surveys: 0 });
         } else if let Some(rivalry) = &mut self.rivalry {
@@ -161,7 +165,7 @@ impl Lifecycle {
                     .push(Effect::Wait("this member takes part in its cluster again".to_owned()));
             }
         } else if let Some(rival) = rivals.find(|rival| !rival.has_withdrawn()) {
-            effects.push(Effect::Warn(advice::harmless_rival(rival, is_forced(rival))));
+            effects.push(Effect::Warn(advice::harmless_rival(rival, own)));
         }
     }
 }
@@ -173,6 +177,10 @@ impl Lifecycle {
 /// only have a quorum beside another one if those founders were wiped: it is the accident. A single
 /// member does not prove that, because it may be a copy that somebody has forced or restored.
 fn outranking(winner: &Report, loser: &Report) -> Option<Mark> {
+    // Either history of one lineage may have gained or lost members.
+    if winner.lineage.fits(&loser.lineage) {
+        return None;
+    }
     if winner.supersedes(loser) {
         return Some(Mark::Superseded(winner.lineage.fork()));
     }

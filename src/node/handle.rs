@@ -2,7 +2,7 @@
 
 use std::{
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, atomic::AtomicBool},
     time::{Duration, Instant as StdInstant},
 };
 
@@ -51,8 +51,8 @@ pub(super) struct NodeState {
     pub request_timeout: Duration,
     pub election_timeout: Duration,
     pub started: StdInstant,
-    /// Whether the node was started to join an existing cluster.
-    pub joins: bool,
+    /// Last answer of [`Lifecycle::is_outsider`](crate::lifecycle::Lifecycle::is_outsider).
+    pub is_outsider: AtomicBool,
     /// Whether the node was started with a source to follow.
     pub follows: bool,
     /// Whether the node was started with a continuous back-up.

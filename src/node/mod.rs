@@ -69,7 +69,7 @@ mod waiters;
 mod watch;
 
 use std::{
-    sync::Arc,
+    sync::{Arc, atomic::AtomicBool},
     thread::JoinHandle,
     time::{Duration, Instant},
 };
@@ -190,6 +190,7 @@ impl Node {
         let acceptor = Acceptor::for_peers(&config, &logger)?;
         let connector = acceptor.connector(&config)?;
         acceptor.start_monitor(&metrics)?;
+        let reported = start::reported::read(&config.node_dir());
         let (data_dir, raft, recovered) = open_log(&config)?;
         slog::info!(logger, "Starting with RocksDB persistent storage";
             "data" => config.node_dir().display().to_string());
@@ -203,7 +204,7 @@ impl Node {
                 request_timeout: config.request_timeout,
                 election_timeout: config.election_timeout,
                 started: Instant::now(),
-                joins: config.join,
+                is_outsider: AtomicBool::new(true),
                 follows: config.follow.is_some(),
                 has_backup: config.backup.is_some(),
                 phase: observed::Sender::new(forming),
@@ -222,6 +223,7 @@ impl Node {
             id: config.id,
             data_dir: data_dir.clone(),
             raft: raft.clone(),
+            reported,
             opened: None,
         };
         let lifecycle = Driver::new(&config, disk, recovered, handle.clone(), logger.clone())?;

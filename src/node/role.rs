@@ -1,6 +1,6 @@
 //! Role of a node in its cluster: leader, term, learner. Cheap enough to read for every request.
 
-use std::time::Duration;
+use std::{sync::atomic::Ordering, time::Duration};
 
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -70,7 +70,7 @@ impl Handle {
                     None => !members.removed_ids.contains(&id),
                 }
             }
-            _ => self.shared.joins,
+            _ => self.shared.is_outsider.load(Ordering::Relaxed),
         }
     }
 

@@ -18,8 +18,9 @@ pub const RAFT: &str = "raft";
 /// Directory of the snapshots.
 pub const SNAP: &str = "snap";
 
-/// Small files of the versions that shared their directory with other people's files.
-const FILES: [&str; 13] = [
+/// Small files that move with a member's databases.
+const FILES: [&str; 15] = [
+    "diverged",
     "forcing",
     "founded-twice",
     "lineage",
@@ -29,6 +30,7 @@ const FILES: [&str; 13] = [
     "reached-urls",
     "reached-urls.next",
     "removed",
+    "reported-states",
     "watermark",
     "watermark-log",
     "watermark-log.next",

@@ -236,7 +236,8 @@ impl Lane {
         let silence = context.timing.silence();
         let request = request.header(headers::SILENCE, silence.as_millis().to_string());
         let own_url = context.directory.own_url();
-        let request = headers::with_durable_state(request, &context.directory.durable_state());
+        let reported = context.directory.reported_state(self.peer);
+        let request = headers::with_durable_state(request, &reported);
         let request = headers::with_url(request, own_url).body(Body::wrap_stream(batches));
         let exchange = async {
             let response = request.send().await.map_err(|error| {
@@ -253,6 +254,7 @@ impl Lane {
         let response = time::timeout(silence, exchange)
             .await
             .unwrap_or_else(|_| Err(CallError::Failed(format!("no answer for {silence:?}"))))?;
+        context.directory.until_unlimited(self.peer).await;
         Ok((frames, response))
     }
 
@@ -373,7 +375,7 @@ impl Lane {
             CallError::Outdated(known) => {
                 // The peer has compared the durable state that the request reported. This member
                 // may have stored more since then, and the peer may know of that. So the report
-                // counts only if the present state is behind, too.
+                // counts only if the present state is behind, too. Surveys find a copy that has gone on.
                 let present = self.context.directory.durable_state();
                 if present.are_behind(known) {
                     let (peer, known) = (self.peer, *known);

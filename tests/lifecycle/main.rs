@@ -7,6 +7,7 @@
 mod actions;
 mod admission;
 mod healing;
+mod older_copies;
 mod raft;
 mod rules;
 mod walks;

@@ -45,9 +45,13 @@ impl World {
         if !is_open {
             return false;
         }
-        let outdated = known.filter(|known| sender.durable_state().are_behind(known));
-        if let Some(known) = outdated {
-            self.deliver(from, Event::Outdated(id, known));
+        let limit = self.lifecycle(from).reported_states().limit(id);
+        let outdated =
+            known.filter(|known| limit.unwrap_or(sender.durable_state()).are_behind(known));
+        match outdated {
+            Some(known) => self.deliver(from, Event::Outdated(id, known)),
+            None if limit.is_some() => self.deliver(from, Event::StreamsAdmitted([id].into())),
+            None => {}
         }
         outdated.is_none()
     }

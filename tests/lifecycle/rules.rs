@@ -28,6 +28,7 @@ impl World {
                 let has_quorum = rivals.any(|rival| self.has_quorum(rival, |_| true));
                 return assert!(has_quorum, "rule 2: {at} gives up for a side without a quorum");
             }
+            Effect::Mark(Mark::Diverged) => panic!("rule 2: {at} gives up, but no copy went on"),
             Effect::Leave => {
                 let mut own = self.removals.iter().filter(|(id, _)| *id == data.identity.member_id);
                 let is_removed = own.any(|(_, log)| data.is_prefix_of(log));

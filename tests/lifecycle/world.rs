@@ -184,7 +184,7 @@ pub struct World {
     /// Removals that a quorum has committed: the id, and the log up to the removal.
     pub removals: Vec<(u64, Vec<Entry>)>,
     /// Whether an older copy has voted because no witness was in reach. The manual lists that loss.
-    /// Only raft's messages show it afterwards, so the model stops there.
+    /// Nobody may remember the lost states, so only `older_copies` checks the rules from there on.
     pub is_lost: bool,
     /// Cluster ids, member ids and incarnations that have founded or joined a cluster.
     pub identities: BTreeSet<(u64, u64, u64)>,
@@ -373,6 +373,8 @@ impl World {
             }
             Effect::Warn(text) => self.process_mut(at).warning = text,
             Effect::Learn(_) | Effect::Wait(_) => {}
+            // Nothing is sent in between, so a crash next to this step is like one before the next.
+            Effect::StoreReported(reported) => self.machines[at].disk.stored.reported = reported,
             Effect::AskForAdmission(host, application) => {
                 let ticket_at_url = self.lifecycle(at).hello().ticket;
                 let answer = self.admit(machine_at(&host), &application, ticket_at_url);

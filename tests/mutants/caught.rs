@@ -103,6 +103,7 @@ const NEED_EXACT_MOMENT: &[Mutant] = &[
 enum Check {
     Simulator,
     Lifecycle,
+    OlderCopies,
     Healing,
     MachineModel,
     MachineScripts,
@@ -118,9 +119,10 @@ enum Check {
 }
 
 impl Check {
-    const ALL: [Self; 14] = [
+    const ALL: [Self; 15] = [
         Self::Simulator,
         Self::Lifecycle,
+        Self::OlderCopies,
         Self::Healing,
         Self::MachineModel,
         Self::MachineScripts,
@@ -140,6 +142,7 @@ impl Check {
         match self {
             Self::Simulator => "simulator_runs_until_a_seed_fails",
             Self::Lifecycle => "lifecycle::the_rules_hold_in_every_order_of_actions_for_three",
+            Self::OlderCopies => "lifecycle::older_copies::",
             Self::Healing => "lifecycle::healing::",
             Self::MachineModel => "machine_model::the_state_machine_in_memory_matches_the_model",
             Self::MachineScripts => "machine_scripts::",
@@ -159,6 +162,7 @@ impl Check {
         match self {
             Self::Simulator => "simulator",
             Self::Lifecycle => "lifecycle",
+            Self::OlderCopies => "older_copies",
             Self::Healing => "healing",
             Self::MachineModel => "machine_model",
             Self::MachineScripts => "machine_scripts",
@@ -197,6 +201,7 @@ impl Check {
             | Mutant::RefuseForceBesideRival
             | Mutant::AbandonForce
             | Mutant::DisownBinding => Self::Lifecycle,
+            Mutant::ForgetReportedStates => Self::OlderCopies,
             Mutant::KeepLostIdentity
             | Mutant::DisplaceRunningMember
             | Mutant::ReplaceWithoutQuorum

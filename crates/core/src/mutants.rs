@@ -146,6 +146,8 @@ mutants! {
     AbandonForce,
     /// A joining member takes the binding from its own interrupted start for another's.
     DisownBinding,
+    /// A start forgets which states were reported before, so an older copy can outgrow its witnesses.
+    ForgetReportedStates,
     /// A member that has lost its data comes back with its former id and incarnation, and so votes.
     KeepLostIdentity,
     /// A member is replaced although it runs, because a second process has asked for that.

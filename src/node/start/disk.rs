@@ -8,11 +8,11 @@ use raft::{
     eraftpb::{ConfState, HardState},
 };
 
-use super::{own_address::read_reached_urls, term::term_after_break};
+use super::{own_address::read_reached_urls, reported, term::term_after_break};
 use crate::{
     config::ClusterEntry,
     error::Fatal,
-    lifecycle::{Effect, Forks, Lineage, Mark, Replicated, Stored, forced_members},
+    lifecycle::{Effect, Forks, Lineage, Mark, Replicated, ReportedStates, Stored, forced_members},
     machine::{self, StateMachine},
     node::{data_dir::DataDir, markers::Marker, replacement},
     proto::Identity,
@@ -53,6 +53,8 @@ pub(in crate::node) struct Disk {
     pub id: u64,
     pub data_dir: DataDir,
     pub raft: RocksEngine,
+    /// Limits from before the raft database was opened.
+    pub reported: ReportedStates,
     /// `None` before the member belongs to a cluster, and once it runs.
     pub opened: Option<Opened>,
 }
@@ -66,9 +68,10 @@ impl Disk {
             copies: replacement::copies(&self.dir),
             lineage: self.read_lineage()?,
             contacts: Marker::CONTACTS.parse(&self.dir, parse_contacts)?,
+            reported: std::mem::take(&mut self.reported),
             ..Stored::default()
         };
-        for mark in [Mark::Removed, Mark::FoundedTwice, Mark::Forcing] {
+        for mark in [Mark::Removed, Mark::FoundedTwice, Mark::Diverged, Mark::Forcing] {
             stored.marks.extend(marker(mark).read(&self.dir)?.map(|_| mark));
         }
         // The mark holds even if its fork cannot be read.
@@ -124,6 +127,7 @@ impl Disk {
                 let lines = contacts.iter().map(|it| format!("{:x}={}", it.id, it.url));
                 return Marker::CONTACTS.write(&self.dir, &Vec::from_iter(lines).join("\n"));
             }
+            Effect::StoreReported(limits) => return reported::write(self.data_dir.root(), limits),
             Effect::Mark(Mark::Superseded(fork)) => {
                 return Marker::SUPERSEDED.write(&self.dir, &format!("{fork:x}"));
             }
@@ -220,6 +224,7 @@ fn marker(mark: Mark) -> Marker {
         Mark::Removed => Marker::REMOVED,
         Mark::FoundedTwice => Marker::FOUNDED_TWICE,
         Mark::Superseded(_) => Marker::SUPERSEDED,
+        Mark::Diverged => Marker::DIVERGED,
         Mark::Forcing => Marker::FORCING,
     }
 }

@@ -1,7 +1,7 @@
 //! Shares the [`Lifecycle`] between the task that surveys and the peer listener, and carries out
 //! the effects that need no network.
 
-use std::sync::OnceLock;
+use std::sync::{OnceLock, atomic::Ordering};
 
 use parking_lot::{Mutex, MutexGuard};
 use slog::Logger;
@@ -131,7 +131,9 @@ impl Driver {
             self.announce(effect)?;
         }
         *lifecycle = decided;
+        self.handle.shared.is_outsider.store(lifecycle.is_outsider(), Ordering::Relaxed);
         if let Ok(running) = self.handle.joined() {
+            running.directory.set_reported_states(lifecycle.reported_states());
             running.inbox.suspend(lifecycle.doubt());
             running.directory.set_lineage(lifecycle.lineage().to_string());
         }

@@ -46,9 +46,8 @@ impl Surveyor {
                 sleep(FORMING_PAUSE).await;
                 continue;
             };
-            let contradicted_by = running.status.borrow().contradicted_by;
-            if let Some(leader) = contradicted_by {
-                self.parts.lifecycle.notify(Event::Contradicted(leader));
+            if running.status.borrow().contradicted_by.is_some() {
+                self.parts.lifecycle.notify(Event::Contradicted);
             }
             let wanted =
                 timeout(RUNNING_PAUSE, self.parts.lifecycle.survey_wanted.notified()).await;

@@ -128,15 +128,16 @@ async fn older_copy_waits_in_doubt_if_the_others_have_no_quorum() {
 }
 
 #[tokio::test]
-async fn member_doubts_when_older_copies_have_gone_on_without_it() {
+async fn member_keeps_its_data_for_good_when_older_copies_have_gone_on_without_it() {
     let mut cluster = Cluster::start(3).await;
+    cluster.node_mut(3).stop().await;
     back_up(&mut cluster, &[1, 2]).await;
     cluster.start_all().await;
-    for _ in 0..20 {
-        cluster.http(3).put("key", "real").await;
-    }
+    cluster.lead(3).await;
+    cluster.http(3).put("key", "real").await;
+    cluster.assert_same_state().await;
     let last_term = cluster.http(3).status("term").await;
-    for id in 1..=3 {
+    for id in [3, 1, 2] {
         cluster.node_mut(id).stop().await;
     }
     for id in 1..=2 {
@@ -146,15 +147,60 @@ async fn member_doubts_when_older_copies_have_gone_on_without_it() {
     for id in 1..=2 {
         cluster.node_mut(id).wait_ready().await;
     }
-    // Once their term is the later one, the copies no longer look older.
+    // Once their term is the later one, the present state of the copies no longer looks older.
     while cluster.http(1).status("term").await <= last_term + 2 {
         cluster.lead(1).await;
         cluster.lead(2).await;
     }
     cluster.http(1).put("key", "copy").await;
-    cluster.node_mut(3).spawn();
-    assert_doubts(&cluster, 3, "leads with another log").await;
-    assert_eq!(cluster.http(3).get_stale("key").await.as_deref(), Some("real"));
+    for id in 1..=2 {
+        cluster.node_mut(id).stop().await;
+    }
+    // The copies have restarted since, and by the second round their log has removed the member.
+    for id in 1..=2 {
+        cluster.node_mut(id).spawn();
+    }
+    cluster.node_mut(1).wait_ready().await;
+    for removes in [true, false] {
+        cluster.node_mut(3).spawn();
+        assert_doubts(&cluster, 3, "goes on with another log").await;
+        assert_eq!(cluster.http(3).get_stale("key").await.as_deref(), Some("real"));
+        assert_eq!(cluster.http(1).get("key").await.as_deref(), Some("copy"));
+        cluster.node_mut(3).stop().await;
+        if removes {
+            cluster.http(1).remove_member(3).await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_copy_from_before_the_cluster_grew_and_the_later_members_both_stop() {
+    let mut cluster = Cluster::start(1).await;
+    back_up(&mut cluster, &[1]).await;
+    cluster.start_all().await;
+    cluster.join(2, 1).await;
+    cluster.join(3, 1).await;
+    cluster.http(1).put("key", "real").await;
+    cluster.assert_same_state().await;
+    for id in [2, 3, 1] {
+        cluster.node_mut(id).stop().await;
+    }
+    put_back(&mut cluster, 1);
+    // Each start is an election, so the copy's term passes that of the others.
+    for _ in 0..6 {
+        cluster.node_mut(1).start().await;
+        cluster.http(1).put("key", "copy").await;
+        cluster.node_mut(1).stop().await;
+    }
+    for id in 1..=3 {
+        cluster.node_mut(id).spawn();
+    }
+    for id in 1..=3 {
+        assert_doubts(&cluster, id, "split by older copies").await;
+    }
+    cluster.node_mut(1).stop().await;
+    cluster.node_mut(2).wait_ready().await;
+    assert_eq!(cluster.http(2).get("key").await.as_deref(), Some("real"));
 }
 
 /// After this, no member remembers the lost entries, and none is refused for them.

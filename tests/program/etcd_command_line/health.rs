@@ -36,7 +36,7 @@ struct Joining {
 }
 
 impl Joining {
-    async fn start(is_learner: bool) -> Self {
+    async fn start(is_learner: bool, cluster_state: &str) -> Self {
         let site = Site::new();
         let first = site.serve(0, &SLOW).await;
         let request = json!({"peerURLs": [site.peer_url(1)], "isLearner": is_learner});
@@ -45,7 +45,7 @@ impl Joining {
         let systemd = UnixDatagram::bind(&socket).expect("a socket");
         systemd.set_nonblocking(true).expect("a socket");
         let mut command = site.place.etcd(&site.flags(1));
-        command.args(SLOW).arg(site.cluster(2)).arg("--initial-cluster-state=existing");
+        command.args(SLOW).arg(site.cluster(2)).args(["--initial-cluster-state", cluster_state]);
         command.env("NOTIFY_SOCKET", socket);
         let second = site.place.start("log-1", command);
         Self { site, systemd, _members: [first, second] }
@@ -117,7 +117,7 @@ const OF_VOTERS: [Sign; 5] = [
 
 #[tokio::test]
 async fn a_member_that_was_added_as_a_voter_is_healthy_only_with_its_vote() {
-    let joining = &Joining::start(false).await;
+    let joining = &Joining::start(false, "existing").await;
     let signs = OF_LEARNERS.into_iter().chain(OF_VOTERS);
     let seen = join_all(signs.map(async |sign| (sign, joining.has_learner_at(sign).await))).await;
     let early: Vec<_> = seen.into_iter().filter(|(_, has_learner)| *has_learner).collect();
@@ -125,8 +125,18 @@ async fn a_member_that_was_added_as_a_voter_is_healthy_only_with_its_vote() {
 }
 
 #[tokio::test]
+async fn an_added_member_with_the_flags_of_a_founder_gives_no_sign() {
+    let joining = Joining::start(false, "new").await;
+    joining.site.place.logged("log-1", "cluster ID mismatch").await;
+    wait_for(&joining.site.endpoint(1), "/livez").await;
+    for sign in [Sign::Page("/health?serializable=true"), Sign::GrpcCheck, Sign::Systemd] {
+        assert_eq!(joining.shows(sign).await, None, "{sign:?}");
+    }
+}
+
+#[tokio::test]
 async fn a_member_that_was_added_as_a_learner_is_healthy_but_not_ready() {
-    let joining = Joining::start(true).await;
+    let joining = Joining::start(true, "existing").await;
     wait_for(&joining.site.endpoint(1), "/livez").await;
     for sign in OF_LEARNERS {
         assert!(joining.has_learner_at(sign).await, "{sign:?}");

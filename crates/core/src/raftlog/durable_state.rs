@@ -101,11 +101,13 @@ impl From<&PeerStates> for proto::PeerStates {
 
 impl From<proto::PeerStates> for PeerStates {
     fn from(stored: proto::PeerStates) -> Self {
-        let durable_state = |member: PeerState| {
-            let PeerState { id, term, vote, last } = member;
-            (id, DurableState { term, vote, last: last.unwrap_or_default() })
-        };
-        Self(stored.members.into_iter().map(durable_state).collect())
+        Self(stored.members.iter().map(|member| (member.id, member.into())).collect())
+    }
+}
+
+impl From<&PeerState> for DurableState {
+    fn from(stored: &PeerState) -> Self {
+        Self { term: stored.term, vote: stored.vote, last: stored.last.unwrap_or_default() }
     }
 }
 

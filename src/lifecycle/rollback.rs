@@ -1,0 +1,149 @@
+//! Older copies that have gone on: makes them rivals of the members that know their lost states.
+//!
+//! Both have one lineage, and their logs may even agree in every index and term. The only evidence is
+//! a [`Rollback`]: a *witness* knows more of a member than that member
+//! [has reported](super::ReportedStates). The member and those that it has met since form one side,
+//! the witnesses and their other members the second. All rules for rivals then apply.
+//!
+//! A copy that is still behind and has not served since its start is no rival. It
+//! [withdraws](super::standing) instead, because the witness may yet prevent the loss of writes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{Effect, Lifecycle, Mark, Report, Survey, advice, reported::OTHER_PEERS};
+use crate::{
+    machine,
+    raftlog::{DurableState, PeerStates},
+};
+
+/// Evidence that the disk of a member has gone back.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Rollback {
+    member: u64,
+    witness: u64,
+    /// Newest state that the member remembers having reported to the witness.
+    limit: DurableState,
+    /// Whether the member's present state has passed the one that the witness knows, or has
+    /// advanced under a leader.
+    pub has_gone_on: bool,
+}
+
+/// History that a member follows after a rollback.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum History {
+    /// The one that the older copy lacks.
+    Original,
+    /// The one that began with the older copy.
+    FromCopy,
+}
+
+/// Histories that a member follows, by the id of the member that was rolled back.
+pub(super) type Histories = BTreeMap<u64, History>;
+
+impl Report {
+    /// Returns the newest state that this member may have reported to a peer. Earlier versions do not
+    /// tell.
+    fn reported_to(&self, peer: u64) -> Option<DurableState> {
+        let limits = &self.hello.reported_states.as_ref()?.members;
+        let limit = |id: u64| limits.iter().find(|limit| limit.id == id);
+        limit(peer).or_else(|| limit(OTHER_PEERS)).map(DurableState::from)
+    }
+
+    /// Returns the evidence that this member has against another.
+    fn rollback_of(&self, other: &Self) -> Option<Rollback> {
+        let witness = self.hello.member_id;
+        let member = other.hello.member_id;
+        let known = *PeerStates::from(self.hello.peer_states.clone()?).of(member)?;
+        let limit = other.reported_to(witness)?;
+        let present = other.reported_to(member)?;
+        let has_gone_on =
+            !present.are_behind(&known) || (other.hello.has_served && present != limit);
+        let rollback = Rollback { member, witness, limit, has_gone_on };
+        (limit.are_behind(&known) && self.is_on_side_of(other)).then_some(rollback)
+    }
+}
+
+impl Lifecycle {
+    /// Notes in each report the histories that its member follows. Returns `false` if a copy seems
+    /// to have gone on for the first time: then nothing may be decided before the next one.
+    ///
+    /// One survey proves nothing, because the witness may have answered after the member, and after
+    /// a new stream. If a later survey shows the same limit, there was no such stream.
+    pub(super) fn separate_histories(&mut self, survey: &mut Survey) -> bool {
+        self.histories.clear();
+        let own = self.own_report();
+        let reports: Vec<&Report> = survey.running(None).chain([&own]).collect();
+        let against = |member| reports.iter().filter_map(move |it| it.rollback_of(member));
+        let rollbacks: Vec<Rollback> = reports.iter().copied().flat_map(against).collect();
+        let earlier = std::mem::replace(&mut self.rollbacks, rollbacks.clone());
+        let (confirmed, suspected): (Vec<_>, Vec<_>) =
+            rollbacks.into_iter().partition(|rollback| earlier.contains(rollback));
+        if suspected.iter().any(|rollback| rollback.has_gone_on) {
+            return false;
+        }
+        if confirmed.iter().any(|rollback| rollback.has_gone_on) {
+            let findings = Findings { reports: reports.into_iter().cloned().collect(), confirmed };
+            self.histories = findings.histories_of(&own);
+            survey.reports_mut().for_each(|it| it.histories = findings.histories_of(it));
+        }
+        true
+    }
+
+    /// Withdraws for good if so many voters follow another history that this member's side can have no
+    /// quorum. Their leader could otherwise overwrite it whenever the evidence is out of sight.
+    pub(super) fn check_histories(
+        &mut self,
+        own: &Report,
+        survey: &Survey,
+        effects: &mut Vec<Effect>,
+    ) {
+        let voters = machine::conf_state(own.members()).voters;
+        let rivals = survey.running(self.cluster_id()).filter(|peer| peer.has_other_history(own));
+        let lost: BTreeSet<u64> =
+            rivals.map(|rival| rival.hello.member_id).filter(|id| voters.contains(id)).collect();
+        if !lost.is_empty() && 2 * lost.len() >= voters.len() {
+            self.diverge(effects);
+        }
+    }
+
+    /// Withdraws for good, because the other members have another log with the same lineage.
+    pub(super) fn diverge(&mut self, effects: &mut Vec<Effect>) {
+        self.mark(Mark::Diverged, effects);
+        self.withdraw(advice::outranked(self.options.id, Mark::Diverged), effects);
+    }
+}
+
+/// Reports of a survey, and the rollbacks in them that the survey before has shown too.
+struct Findings {
+    reports: Vec<Report>,
+    confirmed: Vec<Rollback>,
+}
+
+impl Findings {
+    fn histories_of(&self, member: &Report) -> Histories {
+        let copies = self.reports.iter().filter(|copy| copy.is_on_side_of(member));
+        copies.filter_map(|it| Some((it.hello.member_id, self.history_of(member, it)?))).collect()
+    }
+
+    /// Returns the history that a member follows, if `copy` was rolled back and has gone on.
+    fn history_of(&self, member: &Report, copy: &Report) -> Option<History> {
+        let id = member.hello.member_id;
+        let limit = copy.reported_to(id)?;
+        let witnesses = self.reports.iter().filter_map(|it| Some((it, self.rollback(copy, it)?)));
+        let witnesses = witnesses.filter(|(_, rollback)| rollback.has_gone_on);
+        witnesses.clone().next()?;
+
+        let is_witness = witnesses.clone().any(|(_, rollback)| rollback.witness == id);
+        let was_member =
+            witnesses.clone().any(|(it, _)| machine::member(it.members(), id).is_some());
+        // The member that the copy has met may have got its original disk back since.
+        let has_met_copy = witnesses.clone().all(|(_, rollback)| rollback.limit.are_behind(&limit))
+            && self.rollback(member, copy).is_none();
+        let is_original = is_witness || (was_member && !has_met_copy);
+        Some(if is_original { History::Original } else { History::FromCopy })
+    }
+
+    fn rollback(&self, member: &Report, witness: &Report) -> Option<Rollback> {
+        witness.rollback_of(member).filter(|rollback| self.confirmed.contains(rollback))
+    }
+}

@@ -1,0 +1,156 @@
+//! Older copies that form a quorum and go on, and the members with the original log that return.
+
+use metastore::lifecycle::Mark;
+
+use super::{
+    actions::Action,
+    empty, grown, healing,
+    world::{Data, World},
+};
+
+/// Rolls back the machines `copies` after the last machine has led three writes, and lets them go on
+/// alone for longer than that, with a restart after each write. Returns the stopped machines. The
+/// copy of each machine is then its disk from before the rollback.
+fn parted(mut world: World, copies: &[usize]) -> World {
+    let witness = world.machines.len() - 1;
+    (0..3).for_each(|_| assert!(world.write_through(witness)));
+    world.all().for_each(|at| assert!(world.act(Action::Stop, at)));
+    for at in copies {
+        let machine = &world.machines[*at];
+        let original = Some((machine.flags.clone(), machine.disk.clone()));
+        assert!(world.act(Action::PutBack, *at));
+        world.machines[*at].copy = original;
+    }
+    while world.data_mut(0).log.len() <= world.data_mut(witness).log.len() {
+        assert!(world.write_through(0));
+        copies.iter().for_each(|at| world.start(*at));
+    }
+    assert!(world.is_lost && copies.iter().all(|at| world.act(Action::Stop, *at)));
+    world
+}
+
+/// Returns every order of the machines.
+fn orders(machines: usize) -> Vec<Vec<usize>> {
+    let Some(last) = machines.checked_sub(1) else { return vec![Vec::new()] };
+    let insert = |order: Vec<usize>| {
+        (0..machines).map(move |at| [&order[..at], &[last], &order[at..]].concat())
+    };
+    orders(last).into_iter().flat_map(insert).collect()
+}
+
+/// Returns the settled worlds after the machines have started in every order, at once and one by one.
+fn reunions(parted: &World) -> impl Iterator<Item = World> {
+    let ways = orders(parted.machines.len()).into_iter();
+    ways.flat_map(|order| [(order.clone(), false), (order, true)]).map(|(order, settles)| {
+        println!("starts: {order:?}, settling after each: {settles}");
+        let mut world = parted.clone();
+        for at in order {
+            assert!(world.act(Action::Start, at));
+            if settles {
+                world.settle();
+            }
+        }
+        // A suspicion and the calm after a doubt take more surveys than one settling has.
+        (0..2).for_each(|_| world.settle());
+        world
+    })
+}
+
+fn assert_keeps(world: &mut World, at: usize, original: &Data) {
+    assert!(original.is_prefix_of(&world.data_mut(at).log), "rule 4: {at} has lost its log");
+}
+
+#[test]
+fn a_minority_with_the_original_log_keeps_it_and_blocks_nobody() {
+    let shape = (3, 3, false);
+    for world in [empty(shape), empty((3, 3, true)), healing::healing(shape)] {
+        let mut parted = parted(grown(world), &[0, 1]);
+        let original = parted.data_mut(2).clone();
+        for mut world in reunions(&parted) {
+            assert_keeps(&mut world, 2, &original);
+            assert!(world.serves(0), "rule 2: the copies have the only quorum");
+            assert!(world.machines[2].disk.stored.marks.contains(&Mark::Diverged));
+
+            // Neither a restart without the evidence nor a removal in the other log ends the doubt.
+            assert!(world.act(Action::Remove, 2));
+            world.start(2);
+            world.settle();
+            assert!(world.lifecycle(2).doubt().is_some(), "rule 3");
+
+            assert!(world.act(Action::Force, 2));
+            world.settle();
+            assert_keeps(&mut world, 2, &original);
+            assert!(world.serves(2) && world.serves(0), "rule 4: the force only reads the copy");
+        }
+    }
+}
+
+#[test]
+fn a_witness_stops_copies_only_until_they_serve() {
+    for have_served in [false, true] {
+        let mut world = grown(empty((3, 3, false)));
+        (0..3).for_each(|_| assert!(world.write_through(2)));
+        let original = world.data_mut(2).clone();
+        (0..2).for_each(|at| assert!(world.act(Action::Stop, at)));
+        assert!(world.act(Action::Cut, 2));
+        (0..2).for_each(|at| assert!(world.act(Action::PutBack, at)));
+        assert!(!have_served || world.write_through(0));
+        assert!(world.act(Action::Cut, 2));
+        // Streams may open before any survey.
+        assert!(!world.write_through(2));
+        assert_eq!(world.write_through(0), have_served);
+        world.settle();
+        assert_eq!(world.serves(0), have_served);
+        assert_eq!(world.lifecycle(2).doubt().is_some(), have_served);
+        assert_keeps(&mut world, 2, &original);
+    }
+}
+
+#[test]
+fn copies_from_before_the_cluster_grew_and_the_original_quorum_both_stop() {
+    for (machines, founders, copies) in [(3, 1, &[0][..]), (5, 3, &[0, 1])] {
+        let mut small = empty((machines, founders, false));
+        (0..founders).for_each(|at| assert!(small.act(Action::Start, at)));
+        small.settle();
+        copies.iter().for_each(|at| small.copy_disk(*at));
+        let earliest: Vec<_> = small.machines.iter().map(|it| it.copy.clone()).collect();
+        let mut world = grown(small);
+        world.machines.iter_mut().zip(earliest).for_each(|(machine, copy)| machine.copy = copy);
+
+        let mut parted = parted(world, copies);
+        let witness = machines - 1;
+        let original = parted.data_mut(witness).clone();
+        // The originals run already, and meet the copies when those start.
+        (copies.len()..machines).for_each(|at| assert!(parted.act(Action::Start, at)));
+        parted.settle();
+        assert!(parted.serves(witness));
+        copies.iter().for_each(|at| assert!(parted.act(Action::Start, *at)));
+        parted.settle();
+        assert!(parted.all().all(|at| !parted.serves(at)), "rule 1: a side acknowledges writes");
+        assert!(parted.all().all(|at| parted.lifecycle(at).doubt().is_some()), "rule 3");
+
+        copies.iter().for_each(|at| assert!(parted.act(Action::Stop, *at)));
+        parted.settle();
+        assert!(parted.serves(witness), "rule 2: the originals have the only quorum");
+        assert_keeps(&mut parted, witness, &original);
+    }
+}
+
+#[test]
+fn a_leftover_copy_does_not_stop_the_members_that_got_their_disks_back() {
+    // The leftover's log is the shorter one in the end, and then the longer one.
+    for more_writes in [0, 9] {
+        let mut world = parted(grown(empty((3, 3, false))), &[0, 1]);
+        assert!(world.act(Action::Start, 0) && world.act(Action::Start, 1));
+        (0..more_writes).for_each(|_| assert!(world.write_through(0)));
+        assert!(world.act(Action::Stop, 0));
+        assert!(world.act(Action::PutBack, 1) && world.act(Action::Start, 2));
+        (0..3).for_each(|_| assert!(world.write_through(2)));
+        let original = world.data_mut(2).clone();
+
+        assert!(world.act(Action::Start, 0));
+        world.settle();
+        assert!(world.serves(1) && world.lifecycle(0).doubt().is_some(), "rule 2: {more_writes}");
+        assert_keeps(&mut world, 1, &original);
+    }
+}
