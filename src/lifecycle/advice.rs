@@ -78,16 +78,11 @@ pub(super) fn cluster_without_quorum(id: u64, witness: &Report) -> String {
     )
 }
 
-pub(super) fn older_copy(
-    id: u64,
-    peer: u64,
-    present: &DurableState,
-    known: &DurableState,
-) -> Fatal {
+pub(super) fn older_copy(id: u64, peer: u64, copied: &DurableState, known: &DurableState) -> Fatal {
     Fatal::new(
         format!(
-            "the data directory of member {} is an older copy: it holds {present}, but member {} \
-             knows that it held {known}",
+            "the data directory of member {} is an older copy: it went back to {copied}, but \
+             member {} knows that it held {known}",
             name(id),
             name(peer)
         ),
@@ -111,7 +106,8 @@ pub(super) fn outranked(id: u64, mark: Mark) -> String {
                 "the cluster goes on with another log than member {id}: older copies of data \
                  directories have formed a quorum"
             ),
-            "start this member with --force-new-cluster",
+            "start this member with --force-new-cluster; if its side has a quorum, remove its file \
+             `diverged` instead",
         ),
         _ => (
             format!(

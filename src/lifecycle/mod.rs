@@ -184,8 +184,8 @@ impl Lifecycle {
                     self.callers.insert(url);
                 }
             }
-            // A copy that serves may be that peer's rival. A survey shows it.
-            Event::Outdated(peer, _) if self.has_served && self.reported.limit(peer).is_some() => {}
+            // Surveys decide between rivals.
+            Event::Outdated(peer, known) if self.own_report().has_gone_on(peer, &known) => {}
             Event::Outdated(peer, known) => {
                 if let Some(older_copy) = self.older_copy(peer, &known) {
                     self.withdraw_outdated(&older_copy, effects);

@@ -5,8 +5,8 @@
 //! [has reported](super::ReportedStates). The member and those that it has met since form one side,
 //! the witnesses and their other members the second. All rules for rivals then apply.
 //!
-//! A copy that is still behind and has not served since its start is no rival. It
-//! [withdraws](super::standing) instead, because the witness may yet prevent the loss of writes.
+//! A copy that has not surely gone on is no rival. It [withdraws](super::standing) instead, because
+//! the witness may yet prevent the loss of writes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,8 +23,9 @@ pub(super) struct Rollback {
     witness: u64,
     /// Newest state that the member remembers having reported to the witness.
     limit: DurableState,
-    /// Whether the member's present state has passed the one that the witness knows, or has
-    /// advanced under a leader.
+    /// Newest term in which the witness knows the member. The copy is no newer.
+    known_term: u64,
+    /// Whether the member has surely been part of a quorum since.
     pub has_gone_on: bool,
 }
 
@@ -55,11 +56,28 @@ impl Report {
         let member = other.hello.member_id;
         let known = *PeerStates::from(self.hello.peer_states.clone()?).of(member)?;
         let limit = other.reported_to(witness)?;
-        let present = other.reported_to(member)?;
-        let has_gone_on =
-            !present.are_behind(&known) || (other.hello.has_served && present != limit);
-        let rollback = Rollback { member, witness, limit, has_gone_on };
-        (limit.are_behind(&known) && self.is_on_side_of(other)).then_some(rollback)
+        (limit.are_behind(&known) && self.is_on_side_of(other)).then(|| Rollback {
+            member,
+            witness,
+            limit,
+            known_term: known.term,
+            has_gone_on: other.has_gone_on(witness, &known),
+        })
+    }
+
+    /// Returns whether this older copy has surely been part of a quorum since it was put back. `known`
+    /// is its state as a witness remembers it.
+    pub(super) fn has_gone_on(&self, witness: u64, known: &DurableState) -> bool {
+        let id = self.hello.member_id;
+        let present = self.reported_to(id);
+        let voters = machine::conf_state(self.members()).voters;
+        // The copy is no newer than `known`, so an entry of a later term came after the rollback. A later
+        // term alone takes no quorum.
+        let has_later_entry = present.is_some_and(|present| present.last.term > known.term);
+        // A sole voter serves before any witness can call.
+        let serves =
+            self.hello.has_served && voters.len() > 1 && present != self.reported_to(witness);
+        voters.contains(&id) && (has_later_entry || serves)
     }
 }
 
@@ -89,8 +107,8 @@ impl Lifecycle {
         true
     }
 
-    /// Withdraws for good if so many voters follow another history that this member's side can have no
-    /// quorum. Their leader could otherwise overwrite it whenever the evidence is out of sight.
+    /// Withdraws for good if another history has a quorum, and so many voters that this member's side
+    /// can have none. Its leader could otherwise overwrite this member when the evidence is out of sight.
     pub(super) fn check_histories(
         &mut self,
         own: &Report,
@@ -99,8 +117,10 @@ impl Lifecycle {
     ) {
         let voters = machine::conf_state(own.members()).voters;
         let rivals = survey.running(self.cluster_id()).filter(|peer| peer.has_other_history(own));
+        let working =
+            rivals.filter(|rival| !rival.has_withdrawn() && survey.has_quorum(rival, None));
         let lost: BTreeSet<u64> =
-            rivals.map(|rival| rival.hello.member_id).filter(|id| voters.contains(id)).collect();
+            working.map(|rival| rival.hello.member_id).filter(|id| voters.contains(id)).collect();
         if !lost.is_empty() && 2 * lost.len() >= voters.len() {
             self.diverge(effects);
         }
@@ -130,20 +150,82 @@ impl Findings {
         let id = member.hello.member_id;
         let limit = copy.reported_to(id)?;
         let witnesses = self.reports.iter().filter_map(|it| Some((it, self.rollback(copy, it)?)));
-        let witnesses = witnesses.filter(|(_, rollback)| rollback.has_gone_on);
-        witnesses.clone().next()?;
+        // One witness to whom the copy has not gone on makes it withdraw.
+        if !witnesses.clone().map(|(_, rollback)| rollback.has_gone_on).min()? {
+            return None;
+        }
 
         let is_witness = witnesses.clone().any(|(_, rollback)| rollback.witness == id);
         let was_member =
             witnesses.clone().any(|(it, _)| machine::member(it.members(), id).is_some());
+        let is_recent = copy.reported_to(copy.hello.member_id) == Some(limit)
+            || witnesses.clone().all(|(_, rollback)| limit.last.term > rollback.known_term);
         // The member that the copy has met may have got its original disk back since.
-        let has_met_copy = witnesses.clone().all(|(_, rollback)| rollback.limit.are_behind(&limit))
-            && self.rollback(member, copy).is_none();
-        let is_original = is_witness || (was_member && !has_met_copy);
+        let has_met_copy = is_recent && self.rollback(member, copy).is_none();
+        let follows_copy = has_met_copy && machine::member(copy.members(), id).is_some();
+        let is_original = is_witness || (was_member && !follows_copy);
         Some(if is_original { History::Original } else { History::FromCopy })
     }
 
     fn rollback(&self, member: &Report, witness: &Report) -> Option<Rollback> {
         witness.rollback_of(member).filter(|rollback| self.confirmed.contains(rollback))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::proto::{FoundingHello, LogPosition, Member, Members};
+
+    const COPY: u64 = 1;
+    const WITNESS: u64 = 2;
+
+    fn state(term: u64, last_term: u64) -> DurableState {
+        DurableState { term, vote: 0, last: LogPosition { index: 9, term: last_term } }
+    }
+
+    fn report(id: u64, states: &[(u64, DurableState)], change: fn(&mut FoundingHello)) -> Report {
+        let mut peer_states = PeerStates::default();
+        states.iter().for_each(|(peer, state)| _ = peer_states.learn(*peer, state));
+        let members = (1..=3).map(|id| Member { id, ..Member::default() }).collect();
+        let mut hello = FoundingHello {
+            member_id: id,
+            members: Some(Members { members, ..Members::default() }),
+            peer_states: Some((&peer_states).into()),
+            reported_states: Some((&peer_states).into()),
+            ..FoundingHello::default()
+        };
+        change(&mut hello);
+        Report::new(hello, None)
+    }
+
+    /// Returns whether a copy that went back from term 5 to term 3 has gone on.
+    fn has_gone_on(present: DurableState, change: fn(&mut FoundingHello)) -> bool {
+        let witness = report(WITNESS, &[(COPY, state(5, 5))], |_| {});
+        let copy = report(COPY, &[(WITNESS, state(3, 3)), (COPY, present)], change);
+        witness.rollback_of(&copy).expect("a rollback").has_gone_on
+    }
+
+    fn members(hello: &mut FoundingHello) -> &mut Vec<Member> {
+        &mut hello.members.as_mut().unwrap().members
+    }
+
+    #[test]
+    fn only_a_voter_that_was_part_of_a_quorum_has_gone_on() {
+        assert!(has_gone_on(state(6, 6), |_| {}));
+        assert!(has_gone_on(state(4, 4), |hello| hello.has_served = true));
+
+        assert!(!has_gone_on(state(5, 5), |_| {}), "a copy of a running member");
+        assert!(!has_gone_on(state(8, 3), |_| {}), "a term without entries");
+        assert!(
+            !has_gone_on(state(3, 3), |hello| hello.has_served = true),
+            "a copy with its memory"
+        );
+        assert!(!has_gone_on(state(6, 6), |hello| members(hello)[0].learner = true), "a learner");
+        let serves_alone = |hello: &mut FoundingHello| {
+            hello.has_served = true;
+            members(hello).truncate(1);
+        };
+        assert!(!has_gone_on(state(4, 4), serves_alone), "a sole voter");
     }
 }

@@ -114,11 +114,12 @@ impl Lifecycle {
         None
     }
 
-    /// Compares the state that a peer knows of this member with the present one. The present one
-    /// was read later, so only a lost write to the disk can make it the older.
+    /// Compares the state that a peer knows of this member with the newest one that it can know. That
+    /// one was read later, so only a lost write to the disk can make it the older.
     pub(super) fn older_copy(&self, peer: u64, known: &DurableState) -> Option<Fatal> {
-        let present = &self.replicated.as_ref()?.durable_state;
-        present.are_behind(known).then(|| advice::older_copy(self.options.id, peer, present, known))
+        let present = self.replicated.as_ref()?.durable_state;
+        let limit = self.reported.limit(peer).unwrap_or(present);
+        limit.are_behind(known).then(|| advice::older_copy(self.options.id, peer, &limit, known))
     }
 
     /// Keeps the contacts to those that the applied members lack.

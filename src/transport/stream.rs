@@ -75,7 +75,7 @@ impl Context {
             }
             for better in directory.better_urls(peer, url) {
                 // This call passes the same checks of identity as a stream.
-                let durable_state = directory.durable_state();
+                let durable_state = directory.reported_state(peer);
                 let probe =
                     self.client.members(&better, directory.identity(), &durable_state, peer);
                 if probe.await.is_ok() {
@@ -375,8 +375,8 @@ impl Lane {
             CallError::Outdated(known) => {
                 // The peer has compared the durable state that the request reported. This member
                 // may have stored more since then, and the peer may know of that. So the report
-                // counts only if the present state is behind, too. Surveys find a copy that has gone on.
-                let present = self.context.directory.durable_state();
+                // counts only if the state that it would report now is behind, too.
+                let present = self.context.directory.reported_state(self.peer);
                 if present.are_behind(known) {
                     let (peer, known) = (self.peer, *known);
                     (self.context.on_dismissed)(Dismissal::Outdated { peer, present, known });

@@ -1,6 +1,6 @@
 //! Older copies that form a quorum and go on, and the members with the original log that return.
 
-use metastore::lifecycle::Mark;
+use metastore::{lifecycle::Mark, raftlog::PeerStates};
 
 use super::{
     actions::Action,
@@ -104,6 +104,26 @@ fn a_witness_stops_copies_only_until_they_serve() {
         assert_eq!(world.lifecycle(2).doubt().is_some(), have_served);
         assert_keeps(&mut world, 2, &original);
     }
+}
+
+#[test]
+fn one_copy_that_has_not_gone_on_is_the_only_member_to_stop() {
+    let mut world = grown(empty((3, 3, false)));
+    // The copy is taken after a restart that the witness has missed.
+    assert!(world.act(Action::Stop, 2));
+    world.start(0);
+    assert!(world.write_through(0));
+    world.copy_disk(0);
+    assert!(world.act(Action::Start, 2) && world.write_through(0));
+    // The witness knows no entry beyond the copy's last. The third member does.
+    let copied = world.machines[0].copy.as_ref().and_then(|(_, disk)| disk.data.as_ref());
+    let mut known = PeerStates::default();
+    known.learn(1, &copied.expect("a copy").durable_state());
+    world.data_mut(2).peer_states = known;
+
+    assert!(world.act(Action::PutBack, 0));
+    world.settle();
+    assert!(!world.takes_part(0) && world.serves(1) && world.serves(2));
 }
 
 #[test]

@@ -12,7 +12,7 @@ use super::{own_address::read_reached_urls, reported, term::term_after_break};
 use crate::{
     config::ClusterEntry,
     error::Fatal,
-    lifecycle::{Effect, Forks, Lineage, Mark, Replicated, ReportedStates, Stored, forced_members},
+    lifecycle::{Effect, Forks, Lineage, Mark, Replicated, Stored, forced_members},
     machine::{self, StateMachine},
     node::{data_dir::DataDir, markers::Marker, replacement},
     proto::Identity,
@@ -53,8 +53,8 @@ pub(in crate::node) struct Disk {
     pub id: u64,
     pub data_dir: DataDir,
     pub raft: RocksEngine,
-    /// Limits from before the raft database was opened.
-    pub reported: ReportedStates,
+    /// [`reported::last_opening`] before this start opened the raft database.
+    pub former_opening: Vec<u8>,
     /// `None` before the member belongs to a cluster, and once it runs.
     pub opened: Option<Opened>,
 }
@@ -68,7 +68,7 @@ impl Disk {
             copies: replacement::copies(&self.dir),
             lineage: self.read_lineage()?,
             contacts: Marker::CONTACTS.parse(&self.dir, parse_contacts)?,
-            reported: std::mem::take(&mut self.reported),
+            reported: reported::read(&self.dir, &self.former_opening),
             ..Stored::default()
         };
         for mark in [Mark::Removed, Mark::FoundedTwice, Mark::Diverged, Mark::Forcing] {

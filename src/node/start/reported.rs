@@ -19,24 +19,29 @@ use crate::{
     transport::Directory,
 };
 
-/// Returns the limits in a directory, or none if they may be outdated. Call this before opening the
-/// raft database.
-pub(in crate::node) fn read(dir: &Path) -> ReportedStates {
+/// Returns bytes that name the last opening of the raft database in a directory.
+pub(in crate::node) fn last_opening(dir: &Path) -> Vec<u8> {
+    let files = ["IDENTITY", "CURRENT"].map(|name| fs::read(dir.join(RAFT).join(name)));
+    files.into_iter().flatten().flatten().collect()
+}
+
+/// Returns the limits that were stored during an opening, or none. The caller holds the database's
+/// lock, so that no other process lifts a limit afterwards.
+pub(super) fn read(dir: &Path, opening: &[u8]) -> ReportedStates {
     let text = Marker::REPORTED_STATES.read(dir).ok().flatten().unwrap_or_default();
-    let checked = text.split_once('\n').filter(|(sum, limits)| *sum == checksum(dir, limits));
+    let checked = text.split_once('\n').filter(|(sum, limits)| *sum == checksum(opening, limits));
     checked.and_then(|(_, limits)| ReportedStates::parse(limits)).unwrap_or_default()
 }
 
 /// Stores the limits beside the open raft database.
 pub(super) fn write(dir: &Path, reported: &ReportedStates) -> Result<(), Fatal> {
     let limits = reported.to_string();
-    Marker::REPORTED_STATES.replace(dir, &format!("{}\n{limits}", checksum(dir, &limits)))
+    let sum = checksum(&last_opening(dir), &limits);
+    Marker::REPORTED_STATES.replace(dir, &format!("{sum}\n{limits}"))
 }
 
-fn checksum(dir: &Path, limits: &str) -> String {
-    let opening = ["IDENTITY", "CURRENT"].map(|name| fs::read(dir.join(RAFT).join(name)));
-    let bytes: Vec<u8> = opening.into_iter().flatten().flatten().chain(limits.bytes()).collect();
-    format!("{:08x}", crc32c::crc32c(&bytes))
+fn checksum(opening: &[u8], limits: &str) -> String {
+    format!("{:08x}", crc32c::crc32c_append(crc32c::crc32c(opening), limits.as_bytes()))
 }
 
 /// Lifts the limit of each peer that admits a stream.
@@ -66,14 +71,14 @@ mod tests {
         let raft = data_dir.open_raft().unwrap();
         write(dir, &reported).unwrap();
         drop(raft);
-        assert_eq!(read(dir), reported);
+        assert_eq!(read(dir, &last_opening(dir)), reported);
 
         let whole = Marker::REPORTED_STATES.read(dir).unwrap().unwrap();
         Marker::REPORTED_STATES.replace(dir, &whole.replace(" 9 ", " 8 ")).unwrap();
-        assert_eq!(read(dir), ReportedStates::default(), "a damaged digit");
+        assert_eq!(read(dir, &last_opening(dir)), ReportedStates::default(), "a damaged digit");
 
         Marker::REPORTED_STATES.replace(dir, &whole).unwrap();
         drop(data_dir.open_raft().unwrap());
-        assert_eq!(read(dir), ReportedStates::default());
+        assert_eq!(read(dir, &last_opening(dir)), ReportedStates::default());
     }
 }
