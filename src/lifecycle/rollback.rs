@@ -11,10 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Effect, Lifecycle, Mark, Report, Survey, advice, reported::OTHER_PEERS};
-use crate::{
-    machine,
-    raftlog::{DurableState, PeerStates},
-};
+use crate::{machine, raftlog::DurableState};
 
 /// Evidence that the disk of a member has gone back.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -54,7 +51,7 @@ impl Report {
     fn rollback_of(&self, other: &Self) -> Option<Rollback> {
         let witness = self.hello.member_id;
         let member = other.hello.member_id;
-        let known = *PeerStates::from(self.hello.peer_states.clone()?).of(member)?;
+        let known = self.known_state_of(member)?;
         let limit = other.reported_to(witness)?;
         (limit.are_behind(&known) && self.is_on_side_of(other)).then(|| Rollback {
             member,
@@ -175,7 +172,10 @@ impl Findings {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::proto::{FoundingHello, LogPosition, Member, Members};
+    use crate::{
+        proto::{FoundingHello, LogPosition, Member, Members},
+        raftlog::PeerStates,
+    };
 
     const COPY: u64 = 1;
     const WITNESS: u64 = 2;

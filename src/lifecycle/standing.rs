@@ -1,10 +1,7 @@
 //! Standing of a member with data: whether it may take part, must doubt itself, or was removed.
 
 use super::{Effect, Lifecycle, Mark, Report, Survey, advice, entries};
-use crate::{
-    error::Fatal,
-    raftlog::{DurableState, PeerStates},
-};
+use crate::{error::Fatal, raftlog::DurableState};
 
 /// Number of surveys in a row without a rival that end a doubt. A single answer may be lost.
 const CALM_SURVEYS: u32 = 3;
@@ -104,8 +101,8 @@ impl Lifecycle {
         let own = self.own_report();
         let witnesses = survey.running(self.cluster_id());
         let (witness, older_copy) = witnesses.filter(|peer| peer.fits(&own)).find_map(|peer| {
-            let known = PeerStates::from(peer.hello.peer_states.clone()?);
-            Some((peer, self.older_copy(peer.hello.member_id, known.of(self.options.id)?)?))
+            let known = peer.known_state_of(self.options.id)?;
+            Some((peer, self.older_copy(peer.hello.member_id, &known)?))
         })?;
         if !self.runs && !self.heals() && survey.has_quorum(witness, None) {
             return Some(older_copy);

@@ -6,6 +6,7 @@ use super::{Forks, Lineage, rollback::Histories};
 use crate::{
     machine,
     proto::{FoundingHello, FoundingRecord, Member, Members},
+    raftlog::DurableState,
 };
 
 /// Maximum number of URLs in a survey, because each report can name further ones.
@@ -53,6 +54,12 @@ impl Report {
     pub(super) fn incarnation_of(&self, id: u64) -> Option<u64> {
         let bound = machine::member(self.members(), id).map(|member| member.incarnation);
         self.lineage.incarnation(id).or(bound.filter(|bound| *bound != 0))
+    }
+
+    /// Returns the newest durable state that the member knows of a peer.
+    pub(super) fn known_state_of(&self, peer: u64) -> Option<DurableState> {
+        let known = &self.hello.peer_states.as_ref()?.members;
+        known.iter().find(|state| state.id == peer).map(DurableState::from)
     }
 
     /// Returns whether the member's log has removed the member `id`. An interrupted force may have
