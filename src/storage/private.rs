@@ -180,14 +180,16 @@ mod tests {
 
     #[test]
     fn a_parent_directory_with_other_files_is_not_made_private() {
-        for foreign in ["notes", "2024"] {
+        for foreign in ["notes", "2024/notes"] {
             let home = tempfile::tempdir().unwrap();
             set(home.path(), 0o755);
             let root = home.path().join("1");
             close_to_others(&root).expect("there is none yet");
             fs::create_dir_all(root.join("raft")).unwrap();
             set(&root, 0o755);
-            fs::create_dir(home.path().join(foreign)).unwrap();
+            let file = home.path().join(foreign);
+            fs::create_dir_all(file.parent().unwrap()).unwrap();
+            fs::write(file, "").unwrap();
             close_to_others(&root).unwrap();
             assert_eq!((mode(home.path()), mode(&root)), (0o755, 0o700), "{foreign}");
         }

@@ -1,6 +1,9 @@
 //! Older copies that form a quorum and go on, and the members with the original log that return.
 
-use metastore::{lifecycle::Mark, raftlog::PeerStates};
+use metastore::{
+    lifecycle::{Event, Mark},
+    raftlog::PeerStates,
+};
 
 use super::{
     actions::Action,
@@ -124,6 +127,19 @@ fn one_copy_that_has_not_gone_on_is_the_only_member_to_stop() {
     assert!(world.act(Action::PutBack, 0));
     world.settle();
     assert!(!world.takes_part(0) && world.serves(1) && world.serves(2));
+}
+
+#[test]
+fn a_contradicted_member_stays_in_doubt_until_it_is_forced() {
+    let mut world = grown(empty((3, 3, false)));
+    // No report shows a rollback, so the leader's entries are the only evidence.
+    world.is_lost = true;
+    world.deliver(2, Event::Contradicted);
+    world.start(2);
+    world.settle();
+    assert!(world.lifecycle(2).doubt().is_some_and(|why| why.contains("another log")));
+    assert!(world.act(Action::Force, 2));
+    assert!(world.serves(2) && world.serves(0));
 }
 
 #[test]

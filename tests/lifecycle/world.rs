@@ -184,7 +184,7 @@ pub struct World {
     /// Removals that a quorum has committed: the id, and the log up to the removal.
     pub removals: Vec<(u64, Vec<Entry>)>,
     /// Whether an older copy has voted because no witness was in reach. The manual lists that loss.
-    /// Nobody may remember the lost states, so only `older_copies` checks the rules from there on.
+    /// The lost states may have no witness, so only `older_copies` checks the rules from there on.
     pub is_lost: bool,
     /// Cluster ids, member ids and incarnations that have founded or joined a cluster.
     pub identities: BTreeSet<(u64, u64, u64)>,
