@@ -22,7 +22,7 @@ use crate::{
 #[derive(Debug, Default)]
 pub(super) struct PeerDurability {
     heard: Arc<PeerStates>,
-    /// Tick since which a part of `heard` is not yet in flight to the disk.
+    /// Tick since which a part of `heard`, or the commit index, is not yet in flight to the disk.
     news_since: Option<u64>,
 }
 
@@ -95,19 +95,26 @@ impl<E: Engine> Replica<E> {
         self.peer_durability.learn(from, &DurableState { term, vote, last }, self.now);
     }
 
-    /// Writes the known durable state of the others to disk, if no other write has included it for
-    /// an election timeout. A member that is killed while there are no writes has to remember it,
-    /// too.
+    /// Writes the commit index and the known durable state of the others to disk, if no other write
+    /// has included them for an election timeout. Both are evidence against older copies, so a member
+    /// that is killed while there are no writes has to remember them, too.
     pub(super) fn write_news(&mut self, effects: &mut Vec<Effect>) {
+        let hard_state = self.node.store().hard_state();
+        if self.persisting.written_commit() < hard_state.commit {
+            self.peer_durability.news_since.get_or_insert(self.now);
+        }
         let is_due = self.peer_durability.news_age(self.now) >= self.options.election_ticks as u64;
         if !is_due || !self.persisting.is_idle() || mutant!(ForgetWhatWasHeard) {
             return;
         }
+        let hard_state = Some(hard_state.clone());
         let number = self.persisting.next_number();
-        self.persisting.push(Write { number, born: self.now, ..Write::default() });
+        let write = Write { number, born: self.now, ..Write::default() };
+        self.persisting.push(Write { hard_state: hard_state.clone(), ..write });
         let peer_states = self.peer_durability.take_news();
         effects.push(Effect::Persist(Persist {
             number,
+            hard_state,
             peer_states,
             sync: true,
             ..Persist::default()
