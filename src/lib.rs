@@ -122,9 +122,10 @@
 //! A member on an older copy of its data could vote a second time in the same term, and would lack
 //! entries that it has confirmed. Nothing in the copy itself shows that. So every member stores the
 //! newest durable state that it knows of each peer: term, vote and last log entry. A member that
-//! comes back with less is refused. It presents the state of its first start after their last
-//! contact, so a copy cannot outgrow that knowledge. [`lifecycle`] decides that, and what follows when
-//! copies go on alone, or a cluster is founded twice, restored or forced.
+//! comes back with less is refused. Copies that form a quorum out of sight go on, and may repeat
+//! the indexes and terms of the lost entries. The [`TermHistory`](raftlog::TermHistory) tells such logs
+//! apart, so that no member follows a leader of the other one. [`lifecycle`] decides who serves then,
+//! and when a cluster is founded twice, restored or forced.
 //!
 //! # How a member heals itself
 //!

@@ -23,6 +23,8 @@ mod replication;
 mod samples;
 #[path = "formats/stamps.rs"]
 mod stamps;
+#[path = "formats/term_history.rs"]
+mod term_history;
 #[path = "formats/users.rs"]
 mod users;
 

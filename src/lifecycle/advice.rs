@@ -101,14 +101,6 @@ pub(super) fn outranked(id: u64, mark: Mark) -> String {
             format!("the cluster was founded twice: member {id} began without data, beside others"),
             "remove the file `founded-twice` of each member on this side",
         ),
-        Mark::Diverged => (
-            format!(
-                "the cluster goes on with another log than member {id}: older copies of data \
-                 directories have formed a quorum"
-            ),
-            "start this member with --force-new-cluster; if its side has a quorum, remove its file \
-             `diverged` instead",
-        ),
         _ => (
             format!(
                 "member {id} is not part of the cluster that another member has made with --force-new-cluster"
@@ -125,7 +117,7 @@ pub(super) fn outranked(id: u64, mark: Mark) -> String {
 
 /// Describes a rival, and how it has parted from this member.
 fn two_sides(rival: &Report, own: &Report) -> String {
-    let parted = if rival.has_other_history(own) {
+    let parted = if rival.lineage.fits(&own.lineage) {
         "split by older copies of data directories"
     } else if rival.lineage.shares_founding(&own.lineage) {
         "split by a force"
@@ -138,7 +130,9 @@ fn two_sides(rival: &Report, own: &Report) -> String {
 pub(super) fn rival_with_quorum(rival: &Report, own: &Report) -> String {
     format!(
         "{}, and a quorum; this member acknowledges nothing meanwhile; {KEEP}; stop all members \
-         of the side that is wrong, and the other side serves by itself",
+         of the side that is wrong, and the other side serves by itself if it has a quorum; to go on \
+         from this member alone, {RECOVER}; to let it join the other side, add it there under a new \
+         id, with another directory",
         two_sides(rival, own)
     )
 }

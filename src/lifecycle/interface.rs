@@ -2,14 +2,14 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use super::{Applicant, Forks, Lineage, ReportedStates, Survey};
+use super::{Applicant, Forks, Lineage, Survey};
 #[cfg(doc)]
 use super::{Lifecycle, forced_members};
 use crate::{
     config::ClusterEntry,
     error::Fatal,
     proto::{Admission, Application, FoundingRecord, Identity, JoinResponse, Members},
-    raftlog::{Agreement, DurableState, PeerStates},
+    raftlog::{Agreement, DurableState, PeerStates, TermHistory},
 };
 
 /// Way in which a member without data gets into a cluster.
@@ -50,8 +50,6 @@ pub enum Mark {
     FoundedTwice,
     /// The force with this fork has replaced its side, which could otherwise elect a leader again.
     Superseded(u64),
-    /// Its cluster goes on with another log, because older copies have formed a quorum.
-    Diverged,
     /// A force is under way, so that the log may have commits that no quorum has made.
     Forcing,
 }
@@ -70,8 +68,6 @@ pub struct Stored {
     pub marks: BTreeSet<Mark>,
     /// Names and lineages of the data that it has set aside.
     pub copies: Vec<(String, Lineage)>,
-    /// Limits of what its peers can know of it.
-    pub reported: ReportedStates,
 }
 
 /// Summary of the log and the state of a member that belongs to a cluster.
@@ -87,6 +83,8 @@ pub struct Replicated {
     pub durable_state: DurableState,
     /// The same, as the other members have reported it.
     pub peer_states: Arc<PeerStates>,
+    /// History of the log.
+    pub term_history: TermHistory,
     /// Whether this member knows a leader.
     pub has_leader: bool,
     /// Whether the CORRUPT alarm names this member.
@@ -110,10 +108,6 @@ pub enum Event {
     Called(u64, String),
     /// This peer has refused a stream, because it knows that this member has had this state.
     Outdated(u64, DurableState),
-    /// These peers have admitted a stream. Its messages wait for the effects of this event.
-    StreamsAdmitted(BTreeSet<u64>),
-    /// The log of a leader contradicts an entry that this member has committed.
-    Contradicted,
     /// This member has applied its own removal.
     Removed,
 }
@@ -128,8 +122,6 @@ pub enum Effect {
     StoreLineage(Lineage),
     /// Replace [`Stored::contacts`].
     StoreContacts(Vec<ClusterEntry>),
-    /// Replace [`Stored::reported`].
-    StoreReported(ReportedStates),
     /// Add to [`Stored::marks`], in place of a mark of the same kind.
     Mark(Mark),
     /// Remove from [`Stored::marks`].

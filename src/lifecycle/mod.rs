@@ -11,7 +11,7 @@
 //! A member learns of the others by a [`Survey`]: it asks everyone that it knows for a report, and
 //! then everyone that those know. Reports whose [`Lineage`]s fit together form a *side*. A side
 //! *has a quorum* if a majority of its voters has answered. Sides under one cluster id are *rivals*.
-//! Older copies that have gone on keep their lineage, so [`ReportedStates`] tell those sides apart.
+//! Older copies that have gone on keep their lineage, so the [`TermHistory`] must fit too.
 //!
 //! # Rules
 //!
@@ -41,18 +41,18 @@ mod forcing;
 mod healing;
 mod interface;
 mod lineage;
-mod reported;
-mod rollback;
 mod standing;
 mod survey;
 
 use std::{collections::BTreeSet, mem::discriminant};
 
+#[cfg(doc)]
+use crate::raftlog::TermHistory;
 use crate::{
     config::{ClusterEntry, is_https},
     machine,
     proto::{self, FoundingHello, FoundingRecord, Identity, Member, Members},
-    raftlog::{DurableState, FOUNDING_POSITION},
+    raftlog::{FOUNDING_POSITION, PeerStates},
 };
 
 pub use admission::{ASSIGNED_IDS, AdmissionStep, Admissions, Evidence};
@@ -60,11 +60,9 @@ pub use forcing::forced_members;
 pub use healing::{Applicant, Damage};
 pub use interface::{Effect, Event, Mark, Options, Plan, Replicated, Stored};
 pub use lineage::{Forks, Lineage};
-pub use reported::ReportedStates;
 pub use survey::{Report, Survey, Unanswered};
 
 use bootstrap::Bootstrap;
-use rollback::{Histories, Rollback};
 use standing::Rivalry;
 
 /// Maximum number of contacts, and of callers. Anybody at the peer port can add one.
@@ -93,11 +91,9 @@ pub struct Lifecycle {
     /// sight: the only witness of a lost disk may be down for a moment.
     withdrawal: Option<String>,
     rivalry: Option<Rivalry>,
-    reported: ReportedStates,
-    /// Rollbacks that the last survey has shown.
-    rollbacks: Vec<Rollback>,
-    /// Histories that this member follows, according to the last survey.
-    histories: Histories,
+    /// States of this member that peers have named when they refused its streams, by the peer's id.
+    /// Earlier versions leave them out of their reports.
+    refusals: PeerStates,
     /// Whether the last survey has found a member of any cluster.
     sees_cluster: bool,
     copies: Vec<(String, Lineage)>,
@@ -114,7 +110,7 @@ pub struct Lifecycle {
 impl Lifecycle {
     /// Continues from the content of the disk.
     pub fn new(mut options: Options, stored: Stored, replicated: Option<Replicated>) -> Self {
-        let Stored { agreement, lineage, contacts, marks, copies, reported } = stored;
+        let Stored { agreement, lineage, contacts, marks, copies } = stored;
         // Contacts and damage are both proof that a cluster exists.
         let knows_cluster = |it: &Applicant| it.damage.is_some() || !contacts.is_empty();
         if options.applicant.as_ref().is_some_and(knows_cluster) {
@@ -123,10 +119,6 @@ impl Lifecycle {
         // A lineage without data, or of another incarnation, is the rest of an abandoned attempt.
         let own = Lineage::of_member(options.id, agreement.incarnation);
         let is_current = replicated.is_some() && lineage.includes(&own);
-        let reported = match &replicated {
-            Some(replicated) => reported.at_start(replicated.durable_state),
-            None => ReportedStates::default().at_start(DurableState::default()),
-        };
         let mut lifecycle = Self {
             bootstrap: Bootstrap::new(options.id, options.listed.clone(), agreement),
             lineage: if is_current { lineage } else { own },
@@ -139,9 +131,7 @@ impl Lifecycle {
             callers: BTreeSet::new(),
             withdrawal: None,
             rivalry: None,
-            reported,
-            rollbacks: Vec::new(),
-            histories: Histories::new(),
+            refusals: PeerStates::default(),
             sees_cluster: false,
             copies,
             ticket: options.seed.max(1),
@@ -166,15 +156,8 @@ impl Lifecycle {
     /// Handles an event.
     pub fn handle(&mut self, event: Event, effects: &mut Vec<Effect>) {
         match event {
-            Event::Started => {
-                effects.push(Effect::StoreReported(self.reported.clone()));
-                self.check_marks(effects);
-            }
-            Event::Surveyed(mut survey) => {
-                if self.separate_histories(&mut survey) {
-                    self.decide(&survey, effects);
-                }
-            }
+            Event::Started => self.check_marks(effects),
+            Event::Surveyed(survey) => self.decide(&survey, effects),
             Event::Declined(record, declined) => self.leave_record(&record, &declined, effects),
             Event::BindAnswered(url, answer) => self.finish_joining(&url, answer, effects),
             Event::AdmissionAnswered(answer) => self.take_admission(answer, effects),
@@ -184,19 +167,8 @@ impl Lifecycle {
                     self.callers.insert(url);
                 }
             }
-            // Surveys decide between rivals.
-            Event::Outdated(peer, known) if self.own_report().has_gone_on(peer, &known) => {}
-            Event::Outdated(peer, known) => {
-                if let Some(older_copy) = self.older_copy(peer, &known) {
-                    self.withdraw_outdated(&older_copy, effects);
-                }
-            }
-            Event::StreamsAdmitted(peers) => {
-                if peers.into_iter().filter(|peer| self.reported.lift(*peer)).count() > 0 {
-                    effects.push(Effect::StoreReported(self.reported.clone()));
-                }
-            }
-            Event::Contradicted => self.diverge(effects),
+            // The peer may be a rival, whose memory does not count. The next survey shows that.
+            Event::Outdated(peer, known) => _ = self.refusals.learn(peer, &known),
             Event::Removed => self.leave(effects),
         }
     }
@@ -255,7 +227,6 @@ impl Lifecycle {
         !self.runs
             || self.doubt().is_some()
             || self.wants_admission()
-            || self.rollbacks.iter().any(|rollback| rollback.has_gone_on)
             || !self.contacts.is_empty()
             || !self.callers.iter().all(is_listed)
     }
@@ -299,9 +270,7 @@ impl Lifecycle {
             hello.applied_index = replicated.applied_index;
             hello.members = Some(self.lineage.complete(&replicated.members));
             hello.peer_states = Some(proto::PeerStates::from(&*replicated.peer_states));
-            let reported = self.reported.to_report(self.options.id, replicated.durable_state);
-            hello.reported_states = Some(reported);
-            hello.has_served = self.has_served;
+            hello.term_history = replicated.term_history.encode(0);
         }
         hello
     }
@@ -314,11 +283,6 @@ impl Lifecycle {
     /// Returns the lineage that this member presents when it opens a stream.
     pub fn lineage(&self) -> &Lineage {
         &self.lineage
-    }
-
-    /// Returns the limits of the durable states that this member presents when it opens a stream.
-    pub fn reported_states(&self) -> &ReportedStates {
-        &self.reported
     }
 
     /// Returns whether a stream with this lineage may be read. Stores the lineage of a member first.
@@ -391,8 +355,7 @@ impl Lifecycle {
     }
 
     fn own_report(&self) -> Report {
-        let is_diverged = self.marks.contains(&Mark::Diverged);
-        Report { histories: self.histories.clone(), is_diverged, ..Report::new(self.hello(), None) }
+        Report::new(self.hello(), None)
     }
 
     /// Adds contacts. The newest stay if there are too many.

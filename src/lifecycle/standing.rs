@@ -1,7 +1,7 @@
 //! Standing of a member with data: whether it may take part, must doubt itself, or was removed.
 
 use super::{Effect, Lifecycle, Mark, Report, Survey, advice, entries};
-use crate::{error::Fatal, raftlog::DurableState};
+use crate::error::Fatal;
 
 /// Number of surveys in a row without a rival that end a doubt. A single answer may be lost.
 const CALM_SURVEYS: u32 = 3;
@@ -49,16 +49,6 @@ impl Lifecycle {
         self.withdraw(advice::removed_and_applying(self.options.id), effects);
     }
 
-    /// Withdraws because the data are an older copy.
-    pub(super) fn withdraw_outdated(&mut self, older_copy: &Fatal, effects: &mut Vec<Effect>) {
-        self.is_outdated = true;
-        let why = match self.options.applicant {
-            Some(_) => advice::older_copy_and_applying(older_copy),
-            None => older_copy.to_string(),
-        };
-        self.withdraw(why, effects);
-    }
-
     /// Decides whether this member may take part, and starts raft at the first call.
     pub(super) fn review_standing(&mut self, survey: &Survey, effects: &mut Vec<Effect>) {
         let own = self.own_report();
@@ -81,7 +71,6 @@ impl Lifecycle {
             self.mark(mark, effects);
             self.withdraw(advice::outranked(self.options.id, mark), effects);
         }
-        self.check_histories(&own, survey, effects);
         self.update_contacts(effects);
         if self.withdrawal.is_none() {
             self.review_rivals(&own, survey, effects);
@@ -99,24 +88,30 @@ impl Lifecycle {
         effects: &mut Vec<Effect>,
     ) -> Option<Fatal> {
         let own = self.own_report();
-        let witnesses = survey.running(self.cluster_id());
-        let (witness, older_copy) = witnesses.filter(|peer| peer.fits(&own)).find_map(|peer| {
-            let known = peer.known_state_of(self.options.id)?;
-            Some((peer, self.older_copy(peer.hello.member_id, &known)?))
-        })?;
-        if !self.runs && !self.heals() && survey.has_quorum(witness, None) {
+        let id = self.options.id;
+        // This state was read after every report, so only a lost write can make it the older one.
+        let present = self.replicated.as_ref()?.durable_state;
+        // A copy that has gone on is a side of its own, which only a side with a quorum may stop.
+        let is_witness = |peer: &&Report| {
+            peer.fits(&own) || (peer.lineage.fits(&own.lineage) && survey.has_quorum(peer, None))
+        };
+        let (witness, known) =
+            survey.running(self.cluster_id()).filter(is_witness).find_map(|peer| {
+                let refused = self.refusals.of(peer.hello.member_id).copied();
+                let known = peer.known_state_of(id).or(refused)?;
+                present.are_behind(&known).then_some((peer, known))
+            })?;
+        let older_copy = advice::older_copy(id, witness.hello.member_id, &present, &known);
+        if !self.runs && !self.heals() && witness.fits(&own) && survey.has_quorum(witness, None) {
             return Some(older_copy);
         }
-        self.withdraw_outdated(&older_copy, effects);
+        self.is_outdated = true;
+        let why = match self.options.applicant {
+            Some(_) => advice::older_copy_and_applying(&older_copy),
+            None => older_copy.to_string(),
+        };
+        self.withdraw(why, effects);
         None
-    }
-
-    /// Compares the state that a peer knows of this member with the newest one that it can know. That
-    /// one was read later, so only a lost write to the disk can make it the older.
-    pub(super) fn older_copy(&self, peer: u64, known: &DurableState) -> Option<Fatal> {
-        let present = self.replicated.as_ref()?.durable_state;
-        let limit = self.reported.limit(peer).unwrap_or(present);
-        limit.are_behind(known).then(|| advice::older_copy(self.options.id, peer, &limit, known))
     }
 
     /// Keeps the contacts to those that the applied members lack.
@@ -139,15 +134,10 @@ impl Lifecycle {
             (survey.has_quorum(rival, None) || mutant!(YieldWithoutQuorum))
                 && !(has_quorum && (outranking(own, rival).is_some() || mutant!(ServeBesideRival)))
         });
-        // Only a survey tells a member of another history not to follow this one, so a start leaves it
-        // the time for that.
-        let is_unaware = |rival: &&Report| rival.has_other_history(own) && !rival.has_withdrawn();
-        let unaware = rivals.clone().find(is_unaware).filter(|_| !self.runs);
         let former = self.former_cluster(&self.own_urls(), own, survey);
         let cause = threat
             .map(|rival| (rival, advice::rival_with_quorum(rival, own)))
-            .or_else(|| former.map(|peer| (peer, advice::listed_elsewhere(peer))))
-            .or_else(|| unaware.map(|rival| (rival, advice::harmless_rival(rival, own))));
+            .or_else(|| former.map(|peer| (peer, advice::listed_elsewhere(peer))));
         if let Some((rival, why)) = cause {
             // The next start must find the rival before it serves.
             let listed = self.listed_urls();

@@ -2,11 +2,11 @@
 
 use std::{collections::BTreeMap, sync::LazyLock};
 
-use super::{Forks, Lineage, rollback::Histories};
+use super::{Forks, Lineage};
 use crate::{
     machine,
     proto::{FoundingHello, FoundingRecord, Member, Members},
-    raftlog::DurableState,
+    raftlog::{DurableState, TermHistory},
 };
 
 /// Maximum number of URLs in a survey, because each report can name further ones.
@@ -19,10 +19,8 @@ pub struct Report {
     /// Members that its flags list, if it was asked for them and its version reports them.
     pub(super) list: Option<FoundingRecord>,
     pub(super) lineage: Lineage,
-    /// Histories that it follows after rollbacks. They follow from all reports of a survey.
-    pub(super) histories: Histories,
-    /// Whether this is the surveying member's own report, and that member is on nobody's side.
-    pub(super) is_diverged: bool,
+    /// Empty, and so fitting any other, if its version reports none.
+    term_history: TermHistory,
 }
 
 impl Report {
@@ -32,7 +30,8 @@ impl Report {
         if let Some(members) = &hello.members {
             lineage.adopt(members);
         }
-        Self { hello, list, lineage, histories: Histories::new(), is_diverged: false }
+        let term_history = TermHistory::decode(&hello.term_history).unwrap_or_default();
+        Self { hello, list, lineage, term_history }
     }
 
     pub(super) fn members(&self) -> &Members {
@@ -93,16 +92,11 @@ impl Report {
             && Forks::of(self.members()).supersede(other.lineage.fork())
     }
 
-    /// Returns whether a rollback has parted the two.
-    pub(super) fn has_other_history(&self, other: &Self) -> bool {
-        let differs = |(id, own)| other.histories.get(id).is_some_and(|theirs| theirs != own);
-        self.histories.iter().any(differs)
-    }
-
     /// Returns whether nothing shows that the two have different logs.
     pub(super) fn fits(&self, other: &Self) -> bool {
-        let is_parted = self.is_diverged || other.is_diverged || self.has_other_history(other);
-        !is_parted && self.lineage.fits(&other.lineage)
+        self.lineage.fits(&other.lineage)
+            && (!self.term_history.diverges_from(&other.term_history)
+                || mutant!(IgnoreOtherHistory))
     }
 
     pub(super) fn is_on_side_of(&self, other: &Self) -> bool {
@@ -127,10 +121,6 @@ impl Survey {
     /// Adds the answer from a URL.
     pub fn add(&mut self, url: String, answer: Result<Report, Unanswered>) {
         self.0.insert(url, answer);
-    }
-
-    pub(super) fn reports_mut(&mut self) -> impl Iterator<Item = &mut Report> {
-        self.0.values_mut().flatten()
     }
 
     pub(super) fn has_asked(&self, url: &str) -> bool {

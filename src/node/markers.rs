@@ -26,8 +26,6 @@ impl Marker {
     pub const COPY_LINEAGE: Self = Self("replaced-lineage");
     /// Ids and URLs of members that the state does not list.
     pub const CONTACTS: Self = Self("contacts");
-    /// Limits of what peers can know of the durable state; see `start::reported`.
-    pub const REPORTED_STATES: Self = Self("reported-states");
     /// Peer URL at which each member was last reached.
     pub const REACHED_URLS: Self = Self("reached-urls");
     /// This member's peer URL as its flags named it last. Earlier versions expect no line end.
@@ -38,8 +36,6 @@ impl Marker {
     pub const FOUNDED_TWICE: Self = Self("founded-twice");
     /// Exists once the member knows that another one was forced. Holds that fork in hexadecimal.
     pub const SUPERSEDED: Self = Self("superseded");
-    /// Exists once the member knows that its cluster goes on with another log.
-    pub const DIVERGED: Self = Self("diverged");
     /// Exists while `--force-new-cluster` changes the log.
     pub const FORCING: Self = Self("forcing");
 

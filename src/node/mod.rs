@@ -190,7 +190,6 @@ impl Node {
         let acceptor = Acceptor::for_peers(&config, &logger)?;
         let connector = acceptor.connector(&config)?;
         acceptor.start_monitor(&metrics)?;
-        let former_opening = start::reported::last_opening(&config.node_dir());
         let (data_dir, raft, recovered) = open_log(&config)?;
         slog::info!(logger, "Starting with RocksDB persistent storage";
             "data" => config.node_dir().display().to_string());
@@ -223,7 +222,6 @@ impl Node {
             id: config.id,
             data_dir: data_dir.clone(),
             raft: raft.clone(),
-            former_opening,
             opened: None,
         };
         let lifecycle = Driver::new(&config, disk, recovered, handle.clone(), logger.clone())?;

@@ -160,7 +160,6 @@ pub(super) fn databases_dir(config: &Config) -> Result<PathBuf, Fatal> {
     let dir = config.node_dir();
     let applying = dir.join(APPLYING);
     if own_files::is_part_of_database(&applying.join(own_files::RAFT)) {
-        Step::Delete(Marker::REPORTED_STATES.path(&applying)).run()?;
         Step::Delete(applying.join(own_files::RAFT)).run()?;
         Step::DeleteIfEmpty(applying.join(own_files::SNAP)).run()?;
         Step::DeleteIfEmpty(applying.clone()).run()?;

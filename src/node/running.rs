@@ -152,7 +152,6 @@ impl Parts {
         }
         let peer_states = Arc::new(recovered.peer_states.clone());
         directory.set_durable_states(recovered.durable_state(), peer_states);
-        self.lifecycle.ask(|lifecycle| directory.set_reported_states(lifecycle.reported_states()));
         directory.set_lineage(self.lifecycle.ask(|lifecycle| lifecycle.lineage().to_string()));
         directory
     }

@@ -12,7 +12,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use futures_util::future::join_all;
 use tokio::time::sleep;
 
-use super::{Parts, handle::Running, start::reported::lift_limits};
+use super::{Parts, handle::Running};
 use crate::{
     lifecycle::Replicated,
     machine,
@@ -55,7 +55,6 @@ impl Parts {
             let kept_up = async {
                 tokio::join!(
                     parts.admissions.follow_members(&parts.handle, &running),
-                    lift_limits(&parts.lifecycle, &running.directory),
                     parts.compact_by_itself(),
                     parts.forget(&running),
                     parts.merge_small_files(&running),

@@ -18,9 +18,8 @@ pub const RAFT: &str = "raft";
 /// Directory of the snapshots.
 pub const SNAP: &str = "snap";
 
-/// Small files that move with a member's databases.
-const FILES: [&str; 15] = [
-    "diverged",
+/// Small files of the versions that shared their directory with other people's files.
+const FILES: [&str; 13] = [
     "forcing",
     "founded-twice",
     "lineage",
@@ -30,7 +29,6 @@ const FILES: [&str; 15] = [
     "reached-urls",
     "reached-urls.next",
     "removed",
-    "reported-states",
     "watermark",
     "watermark-log",
     "watermark-log.next",

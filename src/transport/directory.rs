@@ -9,10 +9,9 @@
 //! [`Directory::peer_url`] says where a member is reached now, for every kind of traffic.
 
 mod address;
-mod reported;
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -23,7 +22,6 @@ use tokio::sync::{Notify, watch};
 use self::address::Address;
 use crate::{
     config::is_https,
-    lifecycle::ReportedStates,
     metrics::{PeerTraffic, Traffic},
     proto::{Identity, Member, Members},
     raftlog::{DurableState, PeerStates},
@@ -70,10 +68,6 @@ struct DirectoryState {
     // Needs a lock, because the raft task sets it and connection tasks compare with it. Held for
     // one comparison.
     word: Mutex<(DurableState, Arc<PeerStates>)>,
-    /// Limits of the states that streams present, as they are on disk.
-    reported: watch::Sender<ReportedStates>,
-    /// Peers that have admitted a stream while they had a limit.
-    admitting: watch::Sender<BTreeSet<u64>>,
     traffic: Traffic,
     // Needs a lock, because each stream has a task. Held for one copy.
     lineage: Mutex<Option<Arc<str>>>,
@@ -109,8 +103,6 @@ impl Directory {
                 reached: Notify::new(),
                 term: watch::Sender::new(0),
                 word: Mutex::default(),
-                reported: watch::Sender::default(),
-                admitting: watch::Sender::default(),
                 traffic: Traffic::default(),
                 lineage: Mutex::default(),
                 calls: Mutex::default(),

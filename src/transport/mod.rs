@@ -132,7 +132,7 @@ pub enum Dismissal {
     Outdated {
         /// Peer that remembers the newer state.
         peer: u64,
-        /// Durable state that this member has presented.
+        /// Durable state of this member.
         present: DurableState,
         /// Durable state that this member is known to have had.
         known: DurableState,

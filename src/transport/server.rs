@@ -390,8 +390,8 @@ impl Server {
         for (id, url) in directory.peers() {
             let (server, directory) = (Arc::clone(self), directory.clone());
             tokio::spawn(async move {
-                let reported = directory.reported_state(id);
-                match server.client.members(&url, directory.identity(), &reported, id).await {
+                let (identity, durable_state) = (directory.identity(), directory.durable_state());
+                match server.client.members(&url, identity, &durable_state, id).await {
                     Ok(said) => directory.learn_from_peer(said),
                     Err(CallError::Removed) => server.service.dismissed(Dismissal::Removed),
                     // The streams to this peer will get the same report.

@@ -75,7 +75,7 @@ impl Context {
             }
             for better in directory.better_urls(peer, url) {
                 // This call passes the same checks of identity as a stream.
-                let durable_state = directory.reported_state(peer);
+                let durable_state = directory.durable_state();
                 let probe =
                     self.client.members(&better, directory.identity(), &durable_state, peer);
                 if probe.await.is_ok() {
@@ -236,8 +236,7 @@ impl Lane {
         let silence = context.timing.silence();
         let request = request.header(headers::SILENCE, silence.as_millis().to_string());
         let own_url = context.directory.own_url();
-        let reported = context.directory.reported_state(self.peer);
-        let request = headers::with_durable_state(request, &reported);
+        let request = headers::with_durable_state(request, &context.directory.durable_state());
         let request = headers::with_url(request, own_url).body(Body::wrap_stream(batches));
         let exchange = async {
             let response = request.send().await.map_err(|error| {
@@ -254,7 +253,6 @@ impl Lane {
         let response = time::timeout(silence, exchange)
             .await
             .unwrap_or_else(|_| Err(CallError::Failed(format!("no answer for {silence:?}"))))?;
-        context.directory.until_unlimited(self.peer).await;
         Ok((frames, response))
     }
 
@@ -375,8 +373,8 @@ impl Lane {
             CallError::Outdated(known) => {
                 // The peer has compared the durable state that the request reported. This member
                 // may have stored more since then, and the peer may know of that. So the report
-                // counts only if the state that it would report now is behind, too.
-                let present = self.context.directory.reported_state(self.peer);
+                // counts only if the present state is behind, too.
+                let present = self.context.directory.durable_state();
                 if present.are_behind(known) {
                     let (peer, known) = (self.peer, *known);
                     (self.context.on_dismissed)(Dismissal::Outdated { peer, present, known });

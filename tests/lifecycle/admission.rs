@@ -111,7 +111,6 @@ impl World {
     /// Checks rule 7.
     fn check_change(&self, leader: usize, op: &Op) {
         let removed = match op {
-            _ if self.is_lost => return,
             Op::RemoveMember(remove) => Some(remove.id),
             Op::AddMember(_) => None,
             _ => return,
@@ -127,9 +126,6 @@ impl World {
 
     /// Checks rules 6, 8 and 9 on a durable effect.
     pub fn check_healing_effect(&mut self, at: usize, effect: &Effect) {
-        if self.is_lost {
-            return;
-        }
         let disk = &self.machines[at].disk;
         let own = disk.data.as_ref().or(disk.damaged.as_ref());
         let is_retired = |data: &Data| {
@@ -197,8 +193,7 @@ impl World {
     pub fn check_healing(&self) {
         let mut world = self.clone();
         world.heal();
-        let Some(leader) = world.all().find(|at| world.serves(*at)).filter(|_| !world.is_lost)
-        else {
+        let Some(leader) = world.all().find(|at| world.serves(*at)) else {
             return;
         };
         let own = world.data(leader).expect("a leader");

@@ -104,7 +104,7 @@ fn explore(before: &World, depth: u64, trace: &RefCell<Vec<String>>) -> u64 {
             before.check_interruptions(action, at, &world);
             check(&world);
             checked += 1;
-            if depth > 1 && !world.is_lost {
+            if depth > 1 {
                 checked += explore(&world, depth - 1, trace);
             }
         }

@@ -1,9 +1,6 @@
 //! Older copies that form a quorum and go on, and the members with the original log that return.
 
-use metastore::{
-    lifecycle::{Event, Mark},
-    raftlog::PeerStates,
-};
+use metastore::raftlog::PeerStates;
 
 use super::{
     actions::Action,
@@ -28,7 +25,7 @@ fn parted(mut world: World, copies: &[usize]) -> World {
         assert!(world.write_through(0));
         copies.iter().for_each(|at| world.start(*at));
     }
-    assert!(world.is_lost && copies.iter().all(|at| world.act(Action::Stop, *at)));
+    assert!(world.has_copy_gone_on && copies.iter().all(|at| world.act(Action::Stop, *at)));
     world
 }
 
@@ -53,7 +50,7 @@ fn reunions(parted: &World) -> impl Iterator<Item = World> {
                 world.settle();
             }
         }
-        // A suspicion and the calm after a doubt take more surveys than one settling has.
+        // The calm after a doubt takes more surveys than one settling has.
         (0..2).for_each(|_| world.settle());
         world
     })
@@ -72,9 +69,8 @@ fn a_minority_with_the_original_log_keeps_it_and_blocks_nobody() {
         for mut world in reunions(&parted) {
             assert_keeps(&mut world, 2, &original);
             assert!(world.serves(0), "rule 2: the copies have the only quorum");
-            assert!(world.machines[2].disk.stored.marks.contains(&Mark::Diverged));
 
-            // Neither a restart without the evidence nor a removal in the other log ends the doubt.
+            // Neither a restart nor a removal in the other log ends the doubt.
             assert!(world.act(Action::Remove, 2));
             world.start(2);
             world.settle();
@@ -99,8 +95,9 @@ fn a_witness_stops_copies_only_until_they_serve() {
         (0..2).for_each(|at| assert!(world.act(Action::PutBack, at)));
         assert!(!have_served || world.write_through(0));
         assert!(world.act(Action::Cut, 2));
-        // Streams may open before any survey.
         assert!(!world.write_through(2));
+        // A refused stream calls for a survey.
+        (0..2).for_each(|at| world.survey(at));
         assert_eq!(world.write_through(0), have_served);
         world.settle();
         assert_eq!(world.serves(0), have_served);
@@ -130,30 +127,60 @@ fn one_copy_that_has_not_gone_on_is_the_only_member_to_stop() {
 }
 
 #[test]
-fn a_contradicted_member_stays_in_doubt_until_it_is_forced() {
+fn a_member_that_remembers_no_copy_keeps_its_log_all_the_same() {
+    let mut parted = parted(grown(empty((3, 3, false))), &[0, 1]);
+    parted.data_mut(2).peer_states = PeerStates::default();
+    let original = parted.data_mut(2).clone();
+    for mut world in reunions(&parted) {
+        assert_keeps(&mut world, 2, &original);
+        assert!(world.serves(0), "rule 2: the copies have the only quorum");
+        let doubt = world.lifecycle(2).doubt();
+        assert!(doubt.is_some_and(|why| why.contains("split by older copies")), "rule 3");
+    }
+}
+
+#[test]
+fn a_copy_that_has_caught_up_without_a_loss_is_no_rival() {
     let mut world = grown(empty((3, 3, false)));
-    // No report shows a rollback, so the leader's entries are the only evidence.
-    world.is_lost = true;
-    world.deliver(2, Event::Contradicted);
-    world.start(2);
+    (0..3).for_each(|_| assert!(world.write_through(2)));
+    assert!(world.act(Action::Stop, 2));
+    world.data_mut(1).peer_states = PeerStates::default();
+    assert!(world.act(Action::PutBack, 0) && world.write_through(1) && world.has_copy_gone_on);
+    assert!(world.act(Action::Start, 2));
     world.settle();
-    assert!(world.lifecycle(2).doubt().is_some_and(|why| why.contains("another log")));
-    assert!(world.act(Action::Force, 2));
-    assert!(world.serves(2) && world.serves(0));
+    assert!(world.all().all(|at| world.serves(at)));
+}
+
+/// Returns a cluster that has grown, with copies of its founders' disks from before that.
+fn with_early_copies(machines: usize, founders: usize) -> World {
+    let mut small = empty((machines, founders, false));
+    (0..founders).for_each(|at| assert!(small.act(Action::Start, at)));
+    small.settle();
+    (0..founders).for_each(|at| small.copy_disk(at));
+    let earliest: Vec<_> = small.machines.iter().map(|it| it.copy.clone()).collect();
+    let mut world = grown(small);
+    world.machines.iter_mut().zip(earliest).for_each(|(machine, copy)| machine.copy = copy);
+    world
+}
+
+#[test]
+fn a_copy_of_a_former_sole_voter_yields_to_the_quorum_that_remembers_it() {
+    let mut world = with_early_copies(3, 1);
+    assert!(world.act(Action::PutBack, 0) && world.write_through(0));
+    let written = world.data_mut(0).clone();
+    for _start in 0..2 {
+        (0..2).for_each(|_| world.settle());
+        assert!(world.serves(1) && world.serves(2));
+        assert!(world.lifecycle(0).doubt().is_some_and(|why| why.contains("is an older copy")));
+        assert_keeps(&mut world, 0, &written);
+        world.start(0);
+    }
 }
 
 #[test]
 fn copies_from_before_the_cluster_grew_and_the_original_quorum_both_stop() {
     for (machines, founders, copies) in [(3, 1, &[0][..]), (5, 3, &[0, 1])] {
-        let mut small = empty((machines, founders, false));
-        (0..founders).for_each(|at| assert!(small.act(Action::Start, at)));
-        small.settle();
-        copies.iter().for_each(|at| small.copy_disk(*at));
-        let earliest: Vec<_> = small.machines.iter().map(|it| it.copy.clone()).collect();
-        let mut world = grown(small);
-        world.machines.iter_mut().zip(earliest).for_each(|(machine, copy)| machine.copy = copy);
-
-        let mut parted = parted(world, copies);
+        let mut parted = parted(with_early_copies(machines, founders), copies);
         let witness = machines - 1;
         let original = parted.data_mut(witness).clone();
         // The originals run already, and meet the copies when those start.

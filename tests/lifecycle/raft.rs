@@ -1,15 +1,13 @@
 //! Raft, reduced to what a lifecycle can spoil: an election and a commit are one step, and happen
 //! among the members that admit each other's streams. The simulator covers the rest of raft.
 
-use std::sync::Arc;
-
 use metastore::{
     lifecycle::Event,
     machine,
     proto::{Alarms, JoinResponse, Member, Members, join_response::Refusal},
 };
 
-use super::world::{Entry, World, machine_at, url};
+use super::world::{Data, Entry, World, machine_at, url};
 
 impl World {
     /// Opens a stream as the peer port does. Returns whether the member `id` reads it.
@@ -45,13 +43,9 @@ impl World {
         if !is_open {
             return false;
         }
-        let limit = self.lifecycle(from).reported_states().limit(id);
-        let outdated =
-            known.filter(|known| limit.unwrap_or(sender.durable_state()).are_behind(known));
-        match outdated {
-            Some(known) => self.deliver(from, Event::Outdated(id, known)),
-            None if limit.is_some() => self.deliver(from, Event::StreamsAdmitted([id].into())),
-            None => {}
+        let outdated = known.filter(|known| sender.durable_state().are_behind(known));
+        if let Some(known) = outdated {
+            self.deliver(from, Event::Outdated(id, known));
         }
         outdated.is_none()
     }
@@ -67,9 +61,14 @@ impl World {
                 self.open_stream(leader, at, peer.id) && self.open_stream(at, leader, own)
             });
         }
-        let length = |at: usize| self.data(at).map_or(0, |data| data.log.len());
+        let own = self.data(leader).expect("a member");
+        let may_follow = |data: &Data| {
+            data.log.len() <= own.log.len() && data.term_history().may_follow(&own.term_history())
+        };
         let peers = peers.into_iter().map(|peer| (machine_at(&peer.peer_url), peer.clone()));
-        peers.filter(|(at, _)| self.takes_part(*at) && length(*at) <= length(leader)).collect()
+        peers
+            .filter(|(at, _)| self.takes_part(*at) && self.data(*at).is_some_and(may_follow))
+            .collect()
     }
 
     /// Returns whether a member may take itself for the leader. Not each of those can commit.
@@ -105,15 +104,11 @@ impl World {
             return false;
         }
         let group: Vec<usize> = followers.iter().map(|(at, _)| *at).chain([leader]).collect();
-        self.is_lost |= group.iter().any(|at| self.data_mut(*at).is_older_copy);
         let mut log = self.data_mut(leader).log.clone();
         for at in &group {
-            let is_lost = self.is_lost;
+            self.has_copy_gone_on |= std::mem::take(&mut self.data_mut(*at).is_older_copy);
             let data = self.data_mut(*at);
-            assert!(
-                data.is_prefix_of(&log) || is_lost,
-                "rule 1: {leader} overwrites the log of {at}"
-            );
+            assert!(data.is_prefix_of(&log), "rule 1: {leader} overwrites the log of {at}");
             // A founder binds its incarnation only after the first write.
             let own = members.members.iter_mut().find(|it| it.id == data.identity.member_id);
             if let Some(own) = own.filter(|own| own.incarnation == 0 && data.log.len() > 1) {
@@ -123,11 +118,7 @@ impl World {
         let removed_before = members.removed_ids.len();
         change(&mut members, &mut alarms);
         let removed = members.removed_ids.get(removed_before).copied();
-        log.push(Entry {
-            serial: self.serial(),
-            members: Arc::new(members),
-            alarms: Arc::new(alarms),
-        });
+        log.push(log.last().expect("a leader has a log").next(self.serial(), members, alarms));
         self.removals.extend(removed.map(|id| (id, log.clone())));
         self.replicate(leader, &group, &log, removed);
         true

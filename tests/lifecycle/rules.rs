@@ -17,8 +17,7 @@ impl World {
     /// Checks rules 2 to 4 on an effect.
     pub fn check_effect(&self, at: usize, effect: &Effect) {
         let machine = &self.machines[at];
-        let data = self.data(at).filter(|_| !self.is_lost);
-        let Some(data) = data else { return };
+        let Some(data) = self.data(at) else { return };
         let text = match effect {
             Effect::Mark(Mark::FoundedTwice | Mark::Superseded(_)) => {
                 let is_rival =
@@ -28,7 +27,6 @@ impl World {
                 let has_quorum = rivals.any(|rival| self.has_quorum(rival, |_| true));
                 return assert!(has_quorum, "rule 2: {at} gives up for a side without a quorum");
             }
-            Effect::Mark(Mark::Diverged) => panic!("rule 2: {at} gives up, but no copy went on"),
             Effect::Leave => {
                 let mut own = self.removals.iter().filter(|(id, _)| *id == data.identity.member_id);
                 let is_removed = own.any(|(_, log)| data.is_prefix_of(log));
@@ -51,11 +49,9 @@ impl World {
 
     /// Checks rules 1 to 4 on a settled world.
     pub fn check(&self) {
-        if !self.is_lost {
-            self.check_one_side_acknowledges();
-            self.check_quorums_work();
-            self.check_copies_can_be_forced();
-        }
+        self.check_one_side_acknowledges();
+        self.check_quorums_work();
+        self.check_copies_can_be_forced();
     }
 
     pub fn serves(&self, at: usize) -> bool {
@@ -65,7 +61,7 @@ impl World {
     fn check_one_side_acknowledges(&self) {
         for first in self.all().filter(|at| self.takes_part(*at)) {
             let mut world = self.clone();
-            if !world.commit(first, |_| {}) || world.is_lost {
+            if !world.commit(first, |_| {}) {
                 continue;
             }
             let written = world.data_mut(first).clone();
@@ -165,7 +161,7 @@ impl World {
     /// Checks rule 5: if an action makes a machine serve, then so it does with a crash after any of
     /// its durable steps. `self` is the world before the action.
     pub fn check_interruptions(&self, action: Action, at: usize, after: &Self) {
-        if after.is_lost || !after.serves(at) {
+        if !after.serves(at) {
             return;
         }
         for steps in 0..MAX_STEPS {
@@ -177,8 +173,10 @@ impl World {
                 return;
             }
             world.settle();
-            let is_repeated = world.is_lost || world.serves(at);
-            assert!(is_repeated, "rule 5: {at} does not recover from a crash after {steps} steps");
+            assert!(
+                world.serves(at),
+                "rule 5: {at} does not recover from a crash after {steps} steps"
+            );
         }
     }
 }

@@ -97,7 +97,7 @@ pub fn walk_all(shapes: &[Shape], make: fn(Shape) -> World) {
     }
     let first_seed = setting("LIFECYCLE_SEED", 0);
     let walks = setting("LIFECYCLE_WALKS", 2_000);
-    let mut sound = 0;
+    let mut with_copies = 0;
     for seed in first_seed..first_seed + walks {
         let (name, beginning) = &starts[seed as usize % starts.len()];
         let walk = draw_walk(beginning, seed);
@@ -105,7 +105,8 @@ pub fn walk_all(shapes: &[Shape], make: fn(Shape) -> World) {
             let steps = shrink(beginning, walk, &failure);
             panic!("seed {seed}: {failure}\nafter {name}, {steps:?}")
         });
-        sound += u64::from(!world.is_lost);
+        with_copies += u64::from(world.has_copy_gone_on);
     }
-    assert!(sound > walks / 2, "the rules were checked on only {sound} of {walks} walks");
+    println!("older copies went on in {with_copies} of {walks} walks");
+    assert!(with_copies >= walks / 100, "older copies went on in only {with_copies} walks");
 }

@@ -15,7 +15,7 @@ use metastore::{
     },
     machine,
     proto::{Alarms, Identity, LogPosition, Member, Members},
-    raftlog::{DurableState, PeerStates},
+    raftlog::{DurableState, FOUNDING_POSITION, PeerStates, TermHistory},
 };
 
 /// Cluster id that follows from the flags of the founders.
@@ -30,6 +30,21 @@ pub struct Entry {
     pub members: Arc<Members>,
     /// Raised alarms after this entry.
     pub alarms: Arc<Alarms>,
+    /// History of the log up to this entry.
+    term_history: TermHistory,
+}
+
+impl Entry {
+    /// Returns the next entry. It has a term of its own, whose leader has the nonce `serial`.
+    pub fn next(&self, serial: u64, members: Members, alarms: Alarms) -> Self {
+        let index = self.term_history.commit().index + 1;
+        let mut first = raft::eraftpb::Entry { index, term: index, ..Default::default() };
+        TermHistory::sign(&mut first, serial);
+        let mut term_history = self.term_history.clone();
+        term_history.append(&[first]);
+        term_history.commit_to(index);
+        Self { serial, members: Arc::new(members), alarms: Arc::new(alarms), term_history }
+    }
 }
 
 /// Log and state of a member.
@@ -44,7 +59,7 @@ pub struct Data {
     pub joined: Arc<Members>,
     /// Members that this member's own force has removed.
     pub dismissed: Vec<Member>,
-    /// Whether this is a copy that lacks entries which the member once had.
+    /// Whether this is a copy that lacks entries which the member once had, and has not gone on.
     pub is_older_copy: bool,
 }
 
@@ -53,7 +68,8 @@ impl Data {
         let first = founders.map(|founders| {
             let origin = founders.origin.first_chunk().copied().map(u64::from_be_bytes);
             let serial = origin.unwrap_or(founders.cluster_id);
-            Entry { serial, members: Arc::new(founders), alarms: Arc::default() }
+            let term_history = TermHistory::default().up_to(FOUNDING_POSITION);
+            Entry { serial, members: Arc::new(founders), alarms: Arc::default(), term_history }
         });
         Self {
             identity,
@@ -92,6 +108,10 @@ impl Data {
         DurableState { term: length, vote: 0, last: LogPosition { index: length, term: length } }
     }
 
+    pub fn term_history(&self) -> TermHistory {
+        self.log.last().map(|entry| entry.term_history.clone()).unwrap_or_default()
+    }
+
     /// Returns whether `log` continues this member's log.
     pub fn is_prefix_of(&self, log: &[Entry]) -> bool {
         self.log.len() <= log.len() && self.log.iter().zip(log).all(|(a, b)| a.serial == b.serial)
@@ -104,6 +124,7 @@ impl Data {
             applied_index: self.log.len() as u64,
             durable_state: self.durable_state(),
             peer_states: Arc::new(self.peer_states.clone()),
+            term_history: self.term_history(),
             has_leader,
             is_marked_corrupt: machine::is_marked_corrupt(&self.alarms(), self.identity.member_id),
         }
@@ -183,9 +204,8 @@ pub struct World {
     pub imported: Members,
     /// Removals that a quorum has committed: the id, and the log up to the removal.
     pub removals: Vec<(u64, Vec<Entry>)>,
-    /// Whether an older copy has voted because no witness was in reach. The manual lists that loss.
-    /// The lost states may have no witness, so only `older_copies` checks the rules from there on.
-    pub is_lost: bool,
+    /// Whether an older copy has taken part in a commit, because no witness was in reach.
+    pub has_copy_gone_on: bool,
     /// Cluster ids, member ids and incarnations that have founded or joined a cluster.
     pub identities: BTreeSet<(u64, u64, u64)>,
     /// Value of `--auto-replace-limit`.
@@ -241,7 +261,7 @@ impl World {
             imported: founders.clone(),
             founders,
             removals: Vec::new(),
-            is_lost: false,
+            has_copy_gone_on: false,
             identities: BTreeSet::new(),
             replacement_limit: usize::MAX,
             now: Duration::ZERO,
@@ -373,8 +393,6 @@ impl World {
             }
             Effect::Warn(text) => self.process_mut(at).warning = text,
             Effect::Learn(_) | Effect::Wait(_) => {}
-            // Nothing is sent in between, so a crash next to this step is like one before the next.
-            Effect::StoreReported(reported) => self.machines[at].disk.stored.reported = reported,
             Effect::AskForAdmission(host, application) => {
                 let ticket_at_url = self.lifecycle(at).hello().ticket;
                 let answer = self.admit(machine_at(&host), &application, ticket_at_url);
@@ -457,9 +475,10 @@ impl World {
                 let data = data.as_mut().expect("only data can be forced");
                 data.identity = identity;
                 let former = data.members();
-                let members = Arc::new(forced_members(&former, &data.identity, &url(at), &forks));
+                let members = forced_members(&former, &data.identity, &url(at), &forks);
                 data.dismissed.extend(former.members.iter().cloned());
-                data.log.push(Entry { serial, members, alarms: data.alarms() });
+                let last = data.log.last().expect("only a log can be forced");
+                data.log.push(last.next(serial, members, Alarms::clone(&last.alarms)));
                 data.is_older_copy = false;
             }
             other => panic!("{other:?} is not durable"),

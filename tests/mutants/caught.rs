@@ -194,6 +194,10 @@ impl Check {
             | Mutant::ExpireOfFormerLeader
             | Mutant::CheckpointTakesBackRenewal
             | Mutant::IgnoreNoSpace => Self::MachineScripts,
+            // The simulator puts back no quorum of older copies, because that loses writes.
+            Mutant::IgnoreLeaderNonce
+            | Mutant::FollowIncompleteLeader
+            | Mutant::ForgetTermHistory => Self::ReplicaScripts,
             _ if NEED_EXACT_MOMENT.contains(&mutant) => Self::ReplicaScripts,
             Mutant::ServeBesideRival
             | Mutant::YieldWithoutQuorum
@@ -201,7 +205,7 @@ impl Check {
             | Mutant::RefuseForceBesideRival
             | Mutant::AbandonForce
             | Mutant::DisownBinding => Self::Lifecycle,
-            Mutant::ForgetReportedStates => Self::OlderCopies,
+            Mutant::IgnoreOtherHistory => Self::OlderCopies,
             Mutant::KeepLostIdentity
             | Mutant::DisplaceRunningMember
             | Mutant::ReplaceWithoutQuorum

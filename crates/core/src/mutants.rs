@@ -146,8 +146,14 @@ mutants! {
     AbandonForce,
     /// A joining member takes the binding from its own interrupted start for another's.
     DisownBinding,
-    /// A start forgets which states were reported before, so an older copy can outgrow its witnesses.
-    ForgetReportedStates,
+    /// Members whose term histories have diverged count as one side.
+    IgnoreOtherHistory,
+    /// Two leaders of one term count as the same one.
+    IgnoreLeaderNonce,
+    /// A member follows a leader that lacks committed entries and has committed none of its own yet.
+    FollowIncompleteLeader,
+    /// A restart forgets the terms of truncated entries.
+    ForgetTermHistory,
     /// A member that has lost its data comes back with its former id and incarnation, and so votes.
     KeepLostIdentity,
     /// A member is replaced although it runs, because a second process has asked for that.

@@ -7,6 +7,7 @@
 //! |---|---|---|
 //! | raft database, with the watermark's trail and the founding record | [`RAFT_FORMAT_VERSION`](crate::storage::keys::RAFT_FORMAT_VERSION) | a key, a record or the meaning of one changes |
 //! | watermark | a number in the file itself | the format of the file changes |
+//! | [term history](crate::raftlog::TermHistory), stored and sent | its first byte | its encoding changes; members do without one that they cannot read |
 //! | state database, and with it the header of a snapshot | [`STATE_FORMAT_VERSION`](crate::storage::keys::STATE_FORMAT_VERSION) | as for the raft database |
 //! | commands in the log, frames, calls between members | [`PROTOCOL`] | a command, a field of a command or a call is added, or the encoding of one changes |
 //!

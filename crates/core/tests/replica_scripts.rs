@@ -8,6 +8,8 @@
 
 #[path = "replica_scripts/cluster.rs"]
 mod cluster;
+#[path = "replica_scripts/older_copies.rs"]
+mod older_copies;
 #[path = "replica_scripts/show.rs"]
 mod show;
 #[path = "replica_scripts/timed.rs"]

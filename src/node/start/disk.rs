@@ -8,7 +8,7 @@ use raft::{
     eraftpb::{ConfState, HardState},
 };
 
-use super::{own_address::read_reached_urls, reported, term::term_after_break};
+use super::{own_address::read_reached_urls, term::term_after_break};
 use crate::{
     config::ClusterEntry,
     error::Fatal,
@@ -33,12 +33,15 @@ pub(in crate::node) struct Opened {
 impl Opened {
     pub fn summary(&self) -> Replicated {
         let id = self.identity.member_id;
+        let mut term_history = self.recovered.term_history.clone();
+        term_history.commit_to(self.machine.position().index);
         Replicated {
             cluster_id: self.identity.cluster_id,
             members: self.machine.members(),
             applied_index: self.machine.position().index,
             durable_state: self.recovered.durable_state(),
             peer_states: Arc::new(self.recovered.peer_states.clone()),
+            term_history,
             has_leader: false,
             is_marked_corrupt: machine::is_marked_corrupt(&self.machine.alarms(), id),
         }
@@ -53,8 +56,6 @@ pub(in crate::node) struct Disk {
     pub id: u64,
     pub data_dir: DataDir,
     pub raft: RocksEngine,
-    /// [`reported::last_opening`] before this start opened the raft database.
-    pub former_opening: Vec<u8>,
     /// `None` before the member belongs to a cluster, and once it runs.
     pub opened: Option<Opened>,
 }
@@ -68,10 +69,9 @@ impl Disk {
             copies: replacement::copies(&self.dir),
             lineage: self.read_lineage()?,
             contacts: Marker::CONTACTS.parse(&self.dir, parse_contacts)?,
-            reported: reported::read(&self.dir, &self.former_opening),
             ..Stored::default()
         };
-        for mark in [Mark::Removed, Mark::FoundedTwice, Mark::Diverged, Mark::Forcing] {
+        for mark in [Mark::Removed, Mark::FoundedTwice, Mark::Forcing] {
             stored.marks.extend(marker(mark).read(&self.dir)?.map(|_| mark));
         }
         // The mark holds even if its fork cannot be read.
@@ -127,7 +127,6 @@ impl Disk {
                 let lines = contacts.iter().map(|it| format!("{:x}={}", it.id, it.url));
                 return Marker::CONTACTS.write(&self.dir, &Vec::from_iter(lines).join("\n"));
             }
-            Effect::StoreReported(limits) => return reported::write(self.data_dir.root(), limits),
             Effect::Mark(Mark::Superseded(fork)) => {
                 return Marker::SUPERSEDED.write(&self.dir, &format!("{fork:x}"));
             }
@@ -224,7 +223,6 @@ fn marker(mark: Mark) -> Marker {
         Mark::Removed => Marker::REMOVED,
         Mark::FoundedTwice => Marker::FOUNDED_TWICE,
         Mark::Superseded(_) => Marker::SUPERSEDED,
-        Mark::Diverged => Marker::DIVERGED,
         Mark::Forcing => Marker::FORCING,
     }
 }

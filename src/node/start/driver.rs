@@ -1,7 +1,7 @@
 //! Shares the [`Lifecycle`] between the task that surveys and the peer listener, and carries out
 //! the effects that need no network.
 
-use std::sync::{OnceLock, atomic::Ordering};
+use std::sync::{Arc, OnceLock, atomic::Ordering};
 
 use parking_lot::{Mutex, MutexGuard};
 use slog::Logger;
@@ -12,7 +12,10 @@ use crate::{
     config::Config,
     error::Fatal,
     lifecycle::{Applicant, Damage, Effect, Event, Lifecycle, Options, Plan, Replicated},
-    node::{Handle, handle::Phase},
+    node::{
+        Handle,
+        handle::{Phase, Running},
+    },
     raftlog::Recovered,
     transport::Dismissal,
 };
@@ -109,11 +112,11 @@ impl Driver {
 
     /// Passes on the reason for which a peer has refused a call.
     pub fn dismissed(&self, why: Dismissal) {
-        match why {
-            // The peer may be a rival, whose removals do not count. A survey shows that.
-            Dismissal::Removed => self.survey_wanted.notify_one(),
-            Dismissal::Outdated { peer, known, .. } => self.notify(Event::Outdated(peer, known)),
+        if let Dismissal::Outdated { peer, known, .. } = why {
+            self.notify(Event::Outdated(peer, known));
         }
+        // The peer may be a rival, whose reasons do not count. A survey shows that.
+        self.survey_wanted.notify_one();
     }
 
     /// Lets the lifecycle decide something, and carries out the effects that need no network.
@@ -133,7 +136,6 @@ impl Driver {
         *lifecycle = decided;
         self.handle.shared.is_outsider.store(lifecycle.is_outsider(), Ordering::Relaxed);
         if let Ok(running) = self.handle.joined() {
-            running.directory.set_reported_states(lifecycle.reported_states());
             running.inbox.suspend(lifecycle.doubt());
             running.directory.set_lineage(lifecycle.lineage().to_string());
         }
@@ -182,18 +184,25 @@ impl Driver {
     /// Locks the lifecycle, and shows it the present log and state.
     fn lock(&self) -> MutexGuard<'_, (Lifecycle, Disk)> {
         let mut state = self.state.lock();
-        let running = self.handle.joined().ok().map(|running| Replicated {
-            cluster_id: running.identity.cluster_id,
-            members: running.directory.applied(),
-            applied_index: running.status.borrow().applied_index,
-            durable_state: running.directory.durable_state(),
-            peer_states: running.directory.peer_states(),
-            has_leader: running.role.borrow().leader_id != 0,
-            is_marked_corrupt: running.corruption_mark.is_marked_corrupt(),
-        });
+        let running = self.handle.joined().ok().map(|running| summary(&running));
         if let Some(replicated) = running.or_else(|| state.1.opened.as_ref().map(Opened::summary)) {
             state.0.observe(replicated);
         }
         state
+    }
+}
+
+/// Returns the log and the state of a running member.
+fn summary(running: &Running) -> Replicated {
+    let status = Arc::clone(&running.status.borrow());
+    Replicated {
+        cluster_id: running.identity.cluster_id,
+        members: running.directory.applied(),
+        applied_index: status.applied_index,
+        durable_state: running.directory.durable_state(),
+        peer_states: running.directory.peer_states(),
+        term_history: status.term_history.clone(),
+        has_leader: running.role.borrow().leader_id != 0,
+        is_marked_corrupt: running.corruption_mark.is_marked_corrupt(),
     }
 }

@@ -5,7 +5,6 @@
 //! | `driver` | shares the lifecycle with the peer listener, and carries out its local effects |
 //! | `disk` | durable state and durable effects of the lifecycle |
 //! | `surveys` | asks the other members for the lifecycle |
-//! | `reported` | stores what peers can know of this member's durable state |
 //! | `restored` | creates the data directory of a cluster that starts from a backup |
 //! | `new_member` | validates the member that a restore command creates |
 //! | `term` | term of a forced or restored cluster |
@@ -21,7 +20,6 @@ pub mod new_member;
 pub mod own_address;
 pub mod passwords;
 pub mod peer_tls;
-pub mod reported;
 pub mod restored;
 pub mod surveys;
 mod term;

@@ -46,9 +46,6 @@ impl Surveyor {
                 sleep(FORMING_PAUSE).await;
                 continue;
             };
-            if running.status.borrow().contradicted_by.is_some() {
-                self.parts.lifecycle.notify(Event::Contradicted);
-            }
             let wanted =
                 timeout(RUNNING_PAUSE, self.parts.lifecycle.survey_wanted.notified()).await;
             if wanted.is_ok()
@@ -175,8 +172,11 @@ impl Surveyor {
     }
 }
 
-/// Returns whether this member has a leader, and all its peers have admitted its streams.
+/// Returns whether this member has a leader and hears no rival, and all its peers have admitted its
+/// streams.
 fn is_settled(running: &Running) -> bool {
     let is_linked = |(id, _): &(u64, String)| running.directory.connected_for(*id).is_some();
-    running.role.borrow().leader_id != 0 && running.directory.peers().iter().all(is_linked)
+    running.role.borrow().leader_id != 0
+        && !running.status.borrow().hears_rival
+        && running.directory.peers().iter().all(is_linked)
 }

@@ -128,7 +128,7 @@ async fn older_copy_waits_in_doubt_if_the_others_have_no_quorum() {
 }
 
 #[tokio::test]
-async fn member_keeps_its_data_for_good_when_older_copies_have_gone_on_without_it() {
+async fn member_keeps_its_data_when_older_copies_have_gone_on_without_it() {
     let mut cluster = Cluster::start(3).await;
     cluster.node_mut(3).stop().await;
     back_up(&mut cluster, &[1, 2]).await;
@@ -163,13 +163,60 @@ async fn member_keeps_its_data_for_good_when_older_copies_have_gone_on_without_i
     cluster.node_mut(1).wait_ready().await;
     for removes in [true, false] {
         cluster.node_mut(3).spawn();
-        assert_doubts(&cluster, 3, "goes on with another log").await;
+        assert_doubts(&cluster, 3, "split by older copies").await;
         assert_eq!(cluster.http(3).get_stale("key").await.as_deref(), Some("real"));
         assert_eq!(cluster.http(1).get("key").await.as_deref(), Some("copy"));
         cluster.node_mut(3).stop().await;
         if removes {
             cluster.http(1).remove_member(3).await;
         }
+    }
+}
+
+/// The follower remembers only member 1, which is gone when it returns.
+#[tokio::test]
+async fn follower_keeps_its_data_although_it_knows_nobody_on_the_other_side_as_a_copy() {
+    // With few writes the other log is as long as the follower's. With many it comes as a snapshot.
+    for writes in [1, 30] {
+        let mut cluster = Cluster::start_with(3, &[("--snapshot-count", "4")]).await;
+        cluster.node_mut(3).stop().await;
+        back_up(&mut cluster, &[1, 2]).await;
+        for id in 1..=2 {
+            cluster.node_mut(id).spawn();
+        }
+        cluster.node_mut(1).wait_ready().await;
+        cluster.lead(1).await;
+        cluster.node_mut(3).start().await;
+        cluster.http(1).put("key", "real").await;
+        cluster.assert_same_state().await;
+        for id in [3, 2, 1] {
+            cluster.node_mut(id).stop().await;
+        }
+
+        for id in 1..=2 {
+            put_back(&mut cluster, id);
+            cluster.node_mut(id).spawn();
+        }
+        cluster.node_mut(1).wait_ready().await;
+        cluster.lead(2).await;
+        for _ in 0..writes {
+            cluster.http(2).put("key", "copy").await;
+        }
+        cluster.node_mut(1).stop().await;
+        cluster.node_mut(3).spawn();
+        // Each of the two is the other's only way to a quorum.
+        for id in 2..=3 {
+            cluster.node(id).wait_log("split by older copies").await;
+        }
+        let read = cluster.http(3).request(Method::GET, "/key", "").await;
+        assert_eq!(read.expect("an answer").status, 503);
+        assert_eq!(cluster.http(3).get_stale("key").await.as_deref(), Some("real"));
+        assert_eq!(cluster.http(2).get_stale("key").await.as_deref(), Some("copy"));
+
+        cluster.node_mut(1).start().await;
+        assert_doubts(&cluster, 3, "split by older copies").await;
+        assert_eq!(cluster.http(3).get_stale("key").await.as_deref(), Some("real"));
+        assert_eq!(cluster.http(2).get("key").await.as_deref(), Some("copy"));
     }
 }
 

@@ -15,7 +15,7 @@ use raft::{
 };
 
 use super::{
-    DurableState, PeerStates, Retention, Space,
+    DurableState, PeerStates, Retention, Space, TermHistory,
     tail::Tail,
     writer::{Recovered, decode_entry},
 };
@@ -88,6 +88,7 @@ pub struct RaftLog<E> {
     snapshot_wanted: Cell<bool>,
     /// This member's durable raft state at the start, and the known state of the other members.
     recovered: (DurableState, Arc<PeerStates>),
+    recovered_term_history: TermHistory,
 }
 
 impl<E: Engine> RaftLog<E> {
@@ -134,7 +135,13 @@ impl<E: Engine> RaftLog<E> {
             available: None,
             snapshot_wanted: Cell::new(false),
             recovered: (recovered.durable_state(), Arc::new(recovered.peer_states.clone())),
+            recovered_term_history: recovered.term_history.clone(),
         })
+    }
+
+    /// Returns the history of the log at the start.
+    pub fn recovered_term_history(&self) -> TermHistory {
+        self.recovered_term_history.clone()
     }
 
     /// Returns this member's durable raft state at the start, and the state of the other members

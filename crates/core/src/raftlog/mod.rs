@@ -10,6 +10,7 @@ mod durable_state;
 mod log;
 mod retention;
 mod tail;
+mod term_history;
 mod trail;
 mod watermark;
 mod writer;
@@ -27,6 +28,7 @@ pub use agreement::Agreement;
 pub use durable_state::{DurableState, PeerStates};
 pub use log::{RaftLog, stored_entries};
 pub use retention::{Retention, Space};
+pub use term_history::TermHistory;
 pub use watermark::Watermark;
 pub use writer::{
     FOUNDING_POSITION, LogWriter, Recovered, Stretch, found, join, state_dir, store_incarnation,
@@ -51,6 +53,8 @@ pub struct Persist {
     pub entries: Vec<Entry>,
     /// Compacts the log: drops all entries up to and including this position.
     pub compact: Option<LogPosition>,
+    /// History of the entries that `install` or `compact` leaves out of the log.
+    pub term_history: Option<TermHistory>,
     /// The durable raft state that the other members are known to have, if it has changed.
     pub peer_states: Option<Arc<PeerStates>>,
     /// Whether the write must be confirmed only after an fsync.

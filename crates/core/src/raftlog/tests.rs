@@ -8,7 +8,7 @@ use raft::{
     eraftpb::{ConfState, Entry, EntryType, HardState},
 };
 
-use super::{LogWriter, Persist, RaftLog, Recovered};
+use super::{LogWriter, Persist, RaftLog, Recovered, TermHistory};
 use crate::{
     error::Fatal,
     proto::LogPosition,
@@ -374,4 +374,24 @@ fn a_start_measures_the_log_from_each_index_on() {
     for index in 0..=10 {
         assert_eq!(log.retention().bytes_after(index) >> 20, 10 - index);
     }
+}
+
+#[test]
+fn the_terms_of_truncated_entries_are_recovered_unless_an_earlier_version_truncated_further() {
+    let engine = stored(3);
+    for (range, term) in [(4..=5, 2), (6..=9, 3)] {
+        let hard_state = Some(hard_state(term, *range.end()));
+        write(&engine, Persist { hard_state, entries: entries(range, term), ..Persist::default() });
+    }
+    let recovered = || Recovered::read(&engine).unwrap().term_history;
+    let whole = recovered();
+    assert_eq!(whole.commit(), position(9, 3));
+
+    let term_history = Some(whole.up_to(position(4, 2)));
+    write(&engine, Persist { compact: Some(position(4, 2)), term_history, ..Persist::default() });
+    assert_eq!(recovered(), whole);
+
+    // The stored history lacks term 3 now, whose first entry is gone.
+    write(&engine, Persist { compact: Some(position(7, 3)), ..Persist::default() });
+    assert_eq!(recovered(), TermHistory::default().up_to(position(9, 3)));
 }

@@ -1,13 +1,13 @@
 //! Writes the raft database, and recovers its content at start.
 
-use std::ops::Bound;
+use std::{ops::Bound, slice};
 
 use bytes::Bytes;
 use prost::Message as _;
 use protobuf::Message as _;
 use raft::eraftpb::{Entry, HardState};
 
-use super::{CEILING, DurableState, PeerStates, Persist};
+use super::{CEILING, DurableState, PeerStates, Persist, TermHistory};
 use crate::{
     error::Fatal,
     proto::{self, FoundingRecord, Identity, LogPosition},
@@ -106,6 +106,10 @@ impl<E: Engine> LogWriter<E> {
                 keys::entry(position.index + 1).to_vec(),
             );
         }
+        if let Some(history) = persist.term_history.as_ref().filter(|_| !mutant!(ForgetTermHistory))
+        {
+            batch.put(Family::State, keys::TERM_HISTORY, history.encode(0));
+        }
         if let Some(peer_states) = &persist.peer_states {
             let value = proto::PeerStates::from(&**peer_states).encode_to_vec();
             batch.put(Family::State, keys::PEER_STATES, value);
@@ -147,6 +151,8 @@ pub struct Recovered {
     pub last: LogPosition,
     /// Sizes of the entries, in their order.
     pub stretches: Vec<Stretch>,
+    /// History of the log, with the stored commit index.
+    pub term_history: TermHistory,
     /// Name of the live state directory.
     pub live_state: Option<String>,
     /// The durable raft state that the other members are known to have.
@@ -182,6 +188,10 @@ impl Recovered {
             let name = String::from_utf8(value.to_vec());
             recovered.live_state = Some(name.map_err(|e| damaged("state directory name", e))?);
         }
+        let history = engine.get(Family::State, keys::TERM_HISTORY)?;
+        let history = history.and_then(|value| TermHistory::decode(&value));
+        let history = history.filter(|history| history.commit() == recovered.truncated);
+        recovered.term_history = history.unwrap_or_default().up_to(recovered.truncated);
         recovered.verify(engine)?;
         Ok(recovered)
     }
@@ -192,7 +202,8 @@ impl Recovered {
         check_position("hard state", LogPosition { index: commit, term })?;
         check_position("snapshot position", self.snapshot)?;
         check_position("truncation point", self.truncated)?;
-        (self.last, self.stretches) = verify_entries(engine, self.truncated)?;
+        (self.last, self.stretches) = verify_entries(engine, &mut self.term_history)?;
+        self.term_history.commit_to(commit);
         let LogPosition { index, term: last_term } = self.last;
         if commit > index {
             return Err(Fatal::corrupt(format!(
@@ -225,13 +236,14 @@ fn check_position(name: &str, position: LogPosition) -> Result<(), Fatal> {
     )))
 }
 
-/// Checks that the entries are contiguous. Returns the last position and the sizes of the entries.
+/// Checks that the entries are contiguous, and adds them to the history of the truncated ones.
+/// Returns the last position and the sizes of the entries.
 fn verify_entries<E: Engine>(
     engine: &E,
-    truncated: LogPosition,
+    history: &mut TermHistory,
 ) -> Result<(LogPosition, Vec<Stretch>), Fatal> {
-    let from = Bytes::copy_from_slice(&keys::entry(truncated.index + 1));
-    let mut last = truncated;
+    let mut last = history.commit();
+    let from = Bytes::copy_from_slice(&keys::entry(last.index + 1));
     let mut stretches: Vec<Stretch> = Vec::new();
     for pair in engine.scan(Family::Entries, (Bound::Included(from), Bound::Unbounded)) {
         let (key, value) = pair?;
@@ -245,6 +257,7 @@ fn verify_entries<E: Engine>(
             )));
         }
         last = LogPosition { index, term: entry.term };
+        history.append(slice::from_ref(&entry));
         let open = stretches.pop_if(|stretch| stretch.bytes < Stretch::BYTES);
         let bytes = open.map_or(0, |stretch| stretch.bytes) + value.len() as u64;
         stretches.push(Stretch { last: index, bytes });

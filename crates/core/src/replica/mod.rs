@@ -28,6 +28,7 @@ mod reads;
 mod ready;
 mod removal;
 mod renewals;
+mod rivals;
 mod snapshots;
 mod status;
 mod succession;
@@ -48,7 +49,7 @@ use crate::{
     error::{Fatal, Rejected},
     machine::{self, AppliedBatch, command},
     proto::{Alarms, Command, LogPosition, Members, RequestId},
-    raftlog::RaftLog,
+    raftlog::{RaftLog, TermHistory},
     storage::Engine,
     version::PROTOCOL,
 };
@@ -76,7 +77,7 @@ use snapshots::Snapshots;
 pub struct Options {
     /// This member's id, at least 1.
     pub id: u64,
-    /// Number that differs at each start of the process.
+    /// Random number of this start of the process.
     pub nonce: u64,
     /// Seed of the election timeouts.
     pub seed: u64,
@@ -212,8 +213,10 @@ pub struct Replica<E: Engine> {
     told: Role,
     stopping: bool,
     is_suspended: bool,
-    /// Leader that has another log, as in [`Status`].
-    contradicted_by: Option<u64>,
+    /// History of the log as of raft's last `Ready`.
+    term_history: TermHistory,
+    /// Tick until which the last message of a rival is recent.
+    rival_heard_until: u64,
     removed: bool,
 }
 
@@ -233,6 +236,8 @@ impl<E: Engine> Replica<E> {
         let snapshots = Snapshots::new(log.first() - 1, log.installed_index(), applied.index);
         let (durable_state, peer_states) = log.recovered();
         let commit = log.hard_state().commit;
+        let mut term_history = log.recovered_term_history();
+        term_history.commit_to(commit);
         let persisting = WritesInFlight::new(durable_state, commit, options.max_persist_bytes);
         let config = options.raft(applied.index);
         // Raft logs every step of an election. Only its warnings and errors are kept; `tell_role`
@@ -266,7 +271,8 @@ impl<E: Engine> Replica<E> {
             told,
             stopping: false,
             is_suspended: false,
-            contradicted_by: None,
+            term_history,
+            rival_heard_until: 0,
             removed: false,
             options,
             node,
@@ -362,8 +368,8 @@ impl<E: Engine> Replica<E> {
     fn step(&mut self, message: Message) {
         // 1. Validate, because raft trusts its input.
         let malformed = validate::message(&message, self.options.id).err();
-        if malformed.is_none() && self.is_of_other_log(&message) {
-            self.contradicted_by = Some(message.from);
+        if malformed.is_none() && self.is_from_rival(&message) {
+            return self.hear_rival(message.from);
         }
         let wrong = malformed
             .or_else(|| self.contradiction(&message))

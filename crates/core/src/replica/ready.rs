@@ -30,6 +30,7 @@ impl<E: Engine> Replica<E> {
     /// Every `Ready` is reported to raft as persisted in order, and only after its write.
     pub(super) fn pump(&mut self, effects: &mut Vec<Effect>) -> Result<(), Fatal> {
         while self.node.has_ready() {
+            self.advance_term_history();
             let mut ready = self.node.ready();
             // 1. Record the confirmed ReadIndex rounds.
             for state in ready.take_read_states() {
@@ -49,6 +50,7 @@ impl<E: Engine> Replica<E> {
                 || self.persisting.durable_commit() < change;
             let mut messages = ready.take_messages();
             messages.extend(ready.take_persisted_messages());
+            messages.iter_mut().for_each(|message| self.attach_term_history(message));
             let may_all_leave =
                 !must_wait || (mutant!(VoteBeforeDurable) && self.node.raft.leader_id == 0);
             let (early, messages): (Vec<_>, Vec<_>) =
@@ -71,6 +73,7 @@ impl<E: Engine> Replica<E> {
             if !ready.snapshot().is_empty() {
                 persist.install = Some(self.install(&ready));
             }
+            persist.term_history = persist.install.map(|it| self.term_history.up_to(it));
             self.node.mut_store().append(&persist.entries);
             if let Some(hard_state) = ready.hs() {
                 self.check_hard_state(hard_state)?;

@@ -252,8 +252,13 @@ impl<E: Engine> Replica<E> {
         let number = self.persisting.next_number();
         self.persisting.push(Write { number, born: self.now, ..Write::default() });
         // This write is synced, so that the files with the dropped entries can be deleted at once.
-        let persist = Persist { number, compact: Some(position), sync: true, ..Persist::default() };
-        effects.push(Effect::Persist(persist));
+        effects.push(Effect::Persist(Persist {
+            number,
+            compact: Some(position),
+            term_history: Some(self.term_history.up_to(position)),
+            sync: true,
+            ..Persist::default()
+        }));
         Ok(())
     }
 

@@ -1,7 +1,7 @@
 //! Status of a replica, for people and metrics.
 
 use super::{Replica, Role};
-use crate::storage::Engine;
+use crate::{raftlog::TermHistory, storage::Engine};
 
 /// Role, indexes and peers of a replica, as it sees them itself.
 #[derive(Debug, Clone)]
@@ -22,8 +22,10 @@ pub struct Status {
     pub snapshot_index: u64,
     /// Number of commands that wait for their answer.
     pub pending_proposals: usize,
-    /// Leader whose log has contradicted an entry that is committed here, since the start.
-    pub contradicted_by: Option<u64>,
+    /// History of the log.
+    pub term_history: TermHistory,
+    /// Whether a member whose log has diverged from this one's has sent a message recently.
+    pub hears_rival: bool,
     /// Progress of each member as the leader knows it: its id, the index up to which it has the
     /// log, and whether it was recently active. Empty on other members.
     pub peers: Vec<(u64, u64, bool)>,
@@ -51,7 +53,8 @@ impl<E: Engine> Replica<E> {
             first_index: log.first(),
             last_index: log.last(),
             snapshot_index: self.snapshots.newest_index(),
-            contradicted_by: self.contradicted_by,
+            term_history: self.term_history.clone(),
+            hears_rival: self.hears_rival(),
             pending_proposals: self.proposals.pending(),
             peers,
         }

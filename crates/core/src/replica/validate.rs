@@ -108,21 +108,6 @@ fn snapshot(message: &Message) -> Result<(), String> {
 }
 
 impl<E: Engine> Replica<E> {
-    /// Returns whether a message proves that its sender leads another log than this member's. Every
-    /// leader of this or a later term has all entries that are committed here, unless a quorum of
-    /// older copies has gone on without this member.
-    pub(super) fn is_of_other_log(&self, message: &Message) -> bool {
-        let log = &self.node.raft.raft_log;
-        // raft-rs answers with term 0 for an index that is truncated (`RaftLog::term`).
-        let differs = |index: u64, term: u64| {
-            index <= log.committed && log.term(index).is_ok_and(|own| own != 0 && own != term)
-        };
-        message.get_msg_type() == MessageType::MsgAppend
-            && message.term >= self.node.raft.term
-            && (differs(message.index, message.log_term)
-                || message.get_entries().iter().any(|entry| differs(entry.index, entry.term)))
-    }
-
     /// Returns how a message contradicts this member's log, if it does. Raft panics when a peer
     /// contradicts entries that are committed here.
     ///
@@ -172,8 +157,17 @@ impl<E: Engine> Replica<E> {
                     )
                 })
             }
-            MessageType::MsgAppend if self.is_of_other_log(message) => {
-                Some(format!("the log of member {} contradicts a committed entry", message.from))
+            MessageType::MsgAppend => {
+                // raft-rs answers with term 0 for an index that is truncated (`RaftLog::term`).
+                let differs = |index: u64, term: u64| {
+                    index <= log.committed
+                        && log.term(index).is_ok_and(|own| own != 0 && own != term)
+                };
+                let contradicts = differs(message.index, message.log_term)
+                    || message.get_entries().iter().any(|entry| differs(entry.index, entry.term));
+                contradicts.then(|| {
+                    format!("the log of member {} contradicts a committed entry", message.from)
+                })
             }
             _ => None,
         }

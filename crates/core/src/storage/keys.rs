@@ -53,6 +53,10 @@ pub const SNAPSHOT: &[u8] = b"snapshot";
 /// `state`: position of the last entry dropped from the log.
 pub const TRUNCATED: &[u8] = b"truncated";
 
+/// `state`: history of the terms up to [`TRUNCATED`]. Earlier versions leave it behind when they
+/// truncate, so it counts only if it ends at that position.
+pub const TERM_HISTORY: &[u8] = b"term_history";
+
 /// `state`: name of the live state directory, relative to the node's own.
 pub const LIVE_STATE: &[u8] = b"live_state";
 
@@ -383,6 +387,7 @@ mod tests {
             HARD_STATE,
             SNAPSHOT,
             TRUNCATED,
+            TERM_HISTORY,
             LIVE_STATE,
             PEER_STATES,
         ];

@@ -30,6 +30,10 @@ pub fn incarnation(id: u64) -> u64 {
     id * 11
 }
 
+fn copy_all(states: &BTreeMap<u64, MemoryEngine>) -> BTreeMap<u64, MemoryEngine> {
+    states.iter().map(|(index, state)| (*index, state.checkpoint())).collect()
+}
+
 /// Selects messages in the network.
 pub struct Which {
     pub kind: Option<MessageType>,
@@ -78,6 +82,12 @@ struct Node {
     states: BTreeMap<u64, MemoryEngine>,
     starts: u64,
     process: Option<Process>,
+}
+
+/// Copy of a node's databases.
+pub struct Disk {
+    raft: MemoryEngine,
+    states: BTreeMap<u64, MemoryEngine>,
 }
 
 /// Cluster under test, with the output of the script's last step.
@@ -192,6 +202,21 @@ impl Cluster {
         Ok(())
     }
 
+    /// Returns a copy of a node's disk, as a clean stop would leave it.
+    pub fn copy_disk(&mut self, id: u64) -> Answer<Disk> {
+        let node = self.node(id)?;
+        node.process.as_ref().map_or(Ok(()), |process| process.machine.flush())?;
+        Ok(Disk { raft: node.raft.checkpoint(), states: copy_all(&node.states) })
+    }
+
+    /// Ends a node's process if it runs, and starts it on a copy of this disk, with this nonce.
+    pub fn start_on(&mut self, id: u64, disk: &Disk, nonce: u64) -> Answer {
+        let raft = disk.raft.checkpoint();
+        let node = Node { raft, states: copy_all(&disk.states), starts: nonce, process: None };
+        self.nodes.insert(id, node);
+        self.start(id)
+    }
+
     fn node(&mut self, id: u64) -> Answer<&mut Node> {
         self.nodes.get_mut(&id).ok_or_else(|| format!("there is no node {id}").into())
     }
@@ -298,6 +323,7 @@ impl Cluster {
     fn handle_together(&mut self, id: u64, events: Vec<Event>) -> Answer {
         let together = mem::replace(&mut self.together, true);
         events.into_iter().try_for_each(|event| self.handle(id, event))?;
+        self.together = together;
         if together { Ok(()) } else { self.flush(id) }
     }
 
@@ -484,6 +510,15 @@ impl Cluster {
     }
 
     // ------------------------------------------------------------ inspection
+
+    /// Returns the replica and the state machine of a running node.
+    pub fn inspect(
+        &self,
+        id: u64,
+    ) -> Option<(&Replica<MemoryEngine>, &StateMachine<MemoryEngine>)> {
+        let process = self.nodes.get(&id)?.process.as_ref()?;
+        Some((&process.replica, &process.machine))
+    }
 
     pub fn get(&mut self, id: u64, key: &str) -> Answer {
         let record = self.process(id)?.machine.view().get(key.as_bytes())?;

@@ -8,7 +8,8 @@ use std::{
 use metastore_core::{
     machine::{KvHash, StateHash},
     proto::{LogPosition, Outcome},
-    raftlog::Persist,
+    raftlog::{Persist, TermHistory},
+    replica::Status,
 };
 use raft::eraftpb::{Entry, HardState, Message, MessageType};
 
@@ -22,6 +23,8 @@ pub struct Checks {
     committed: BTreeMap<u64, (u64, u64)>,
     /// Content and predecessor's term of every entry that was stored or sent.
     entries: BTreeMap<(u64, u64), (u64, u64)>,
+    /// History of the longest committed log.
+    term_history: TermHistory,
     hashes: BTreeMap<u64, StateHash>,
     /// Term and hash at each mark, by its index.
     marks: BTreeMap<u64, (u64, [u8; 32])>,
@@ -64,6 +67,20 @@ impl Checks {
             self.compared += 1;
             assert_eq!(known, this, "member {id}: two entries at index {index} in term {term}");
             previous_term = term;
+        }
+    }
+
+    /// Checks the indexes of a member, and that no member of this sound cluster seems to be a rival.
+    pub fn status(&mut self, id: u64, status: &Status) {
+        assert!(status.applied_index <= status.commit_index, "applied more than is committed");
+        assert!(!status.hears_rival, "member {id} takes another for a rival");
+        let history = &status.term_history;
+        assert!(!history.diverges_from(&self.term_history), "member {id} has {history:?}");
+        let commit = history.commit();
+        let term = self.committed.get(&commit.index).map_or(commit.term, |(term, _)| *term);
+        assert_eq!(commit, LogPosition { index: status.commit_index, term }, "member {id}");
+        if commit.index > self.term_history.commit().index {
+            self.term_history = history.up_to(commit);
         }
     }
 

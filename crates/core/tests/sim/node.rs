@@ -408,7 +408,7 @@ impl Node {
         process.replica.handle(clock, &mut effects).unwrap_or_else(|e| panic!("{e}"));
         process.replica.flush(&mut effects).unwrap_or_else(|e| panic!("{e}"));
         let status = process.replica.status();
-        assert!(status.applied_index <= status.commit_index, "applied more than is committed");
+        sim.checks.status(self.id, &status);
         if process.replica.is_to_announce() && !std::mem::replace(&mut process.announce_due, true) {
             let delay = if sim.dice.permille(900) { MS } else { sim.dice.between(20, 50 * MS) };
             sim.step(self.id, self.epoch, delay, Step::Announce);
