@@ -9,7 +9,7 @@ use metastore::{
     transport::frame,
 };
 use prost::Message as _;
-use raft::eraftpb::{Entry, EntryType, Message, MessageType};
+use raft::eraftpb::{EntryType, Message, MessageType};
 
 use super::site::{Known, PEER, PEER_INCARNATION};
 use crate::{
@@ -21,10 +21,6 @@ use crate::{
 };
 
 const STREAMS: [&str; 2] = ["/raft/stream/messages", "/raft/stream/appends"];
-
-/// Index that the member's log never reaches. An append below it may contradict a committed entry,
-/// and the member would then rightly doubt its data.
-const BEYOND_LOG: u64 = 1 << 32;
 
 /// Unknown paths, and known paths with another method.
 const OTHERS: [(&str, &str); 6] = [
@@ -107,10 +103,9 @@ fn frames(dice: &mut Dice) -> Vec<u8> {
             let mut message = raft_message::message(dice, standing);
             message.from = PEER;
             if message.get_msg_type() == MessageType::MsgAppend {
-                message.index = message.index.saturating_add(BEYOND_LOG);
                 for entry in message.mut_entries() {
-                    *entry = Entry {
-                        index: entry.index.saturating_add(BEYOND_LOG),
+                    *entry = raft::eraftpb::Entry {
+                        index: entry.index,
                         term: entry.term,
                         ..Default::default()
                     };
@@ -129,31 +124,28 @@ fn frames(dice: &mut Dice) -> Vec<u8> {
     harmless_frames(stream)
 }
 
-/// Truncates the stream before the first message that could rightly stop a member.
+/// Truncates the stream before the first message that could rightly stop a member: one with an
+/// entry that has content. The member would commit the entry and then fail to decode it.
 fn harmless_frames(mut stream: Vec<u8>) -> Vec<u8> {
     let mut at = 0;
     while let Some(head) = stream[at..].first_chunk::<4>() {
         let length = u32::from_be_bytes(*head) as usize;
         let Some(content) = stream.get(at + 4..).and_then(|rest| rest.get(..length)) else { break };
-        if frame::decode(content).is_ok_and(|message| may_stop_member(&message)) {
+        let holds_something = frame::decode(content).is_ok_and(|message: Message| {
+            message.get_msg_type() == MessageType::MsgAppend
+                && message.get_entries().iter().any(|entry| {
+                    entry.get_entry_type() != EntryType::EntryNormal
+                        || !entry.data.is_empty()
+                        || !entry.context.is_empty()
+                })
+        });
+        if holds_something {
             stream.truncate(at);
             break;
         }
         at += 4 + length;
     }
     stream
-}
-
-/// Returns whether a message is an append that reaches into the member's log, or has an entry with
-/// content. The member would commit such an entry and then fail to decode it.
-fn may_stop_member(message: &Message) -> bool {
-    let has_content = |entry: &Entry| {
-        entry.get_entry_type() != EntryType::EntryNormal
-            || !entry.data.is_empty()
-            || !entry.context.is_empty()
-    };
-    message.get_msg_type() == MessageType::MsgAppend
-        && (message.index < BEYOND_LOG || message.get_entries().iter().any(has_content))
 }
 
 fn forward(dice: &mut Dice) -> Vec<u8> {
@@ -245,17 +237,18 @@ fn join(dice: &mut Dice) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
+    use raft::eraftpb::Entry;
+
     use super::*;
 
     #[test]
     fn requests_that_would_rightly_stop_a_member_are_left_out() {
         let mut bytes = BytesMut::new();
-        let mut message = Message { index: BEYOND_LOG, ..Message::default() };
+        let mut message = Message::default();
         message.set_msg_type(MessageType::MsgAppend);
         message.mut_entries().push(Entry::default());
         frame::encode(&message, &mut bytes).expect("small");
         let harmless = bytes.len();
-        assert!(may_stop_member(&Message { index: 7, ..message.clone() }));
         message.mut_entries()[0].data = "x".into();
         frame::encode(&message, &mut bytes).expect("small");
         assert_eq!(harmless_frames(bytes.to_vec()).len(), harmless);
