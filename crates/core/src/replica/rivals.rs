@@ -1,8 +1,8 @@
 //! Keeps raft from mixing this member's log with one that has diverged from it.
 //!
-//! Leaders and candidates send their [`TermHistory`] with each request, and the receiver drops a request
-//! whose history contradicts its own. So a member neither follows nor elects a rival, however the two
-//! have met, and keeps its entries without any mark on its disk. The lifecycle then decides who may serve.
+//! Every message carries its sender's [`TermHistory`], and the receiver drops one whose history
+//! contradicts its own. So a member takes no entry, commit or read index from a rival and does not elect
+//! it, however the two have met. It needs no mark on its disk for that. The lifecycle decides who may serve.
 //!
 //! The history travels as the data of the message's snapshot. Raft reads that field only in a
 //! `MsgSnapshot` (`handle_snapshot` in raft.rs), where it keeps the data until the `Ready`. Earlier
@@ -24,12 +24,8 @@ impl<E: Engine> Replica<E> {
             return false;
         };
         let own = self.present_term_history();
-        let is_from_leader = matches!(
-            message.get_msg_type(),
-            MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot
-        );
         // The leader of an earlier term may lack entries, and has to hear of the present term.
-        match is_from_leader && message.term >= self.node.raft.term {
+        match is_from_leader(message) && message.term >= self.node.raft.term {
             true => !own.may_follow(&theirs),
             false => own.diverges_from(&theirs),
         }
@@ -57,18 +53,19 @@ impl<E: Engine> Replica<E> {
         self.term_history = self.present_term_history();
     }
 
-    /// Adds this member's term history to a request. A follower gets the terms that it has not
-    /// confirmed yet, which is one in a steady cluster.
+    /// Adds this member's term history to a message. A follower gets the terms that it has not confirmed
+    /// yet, which is one in a steady cluster. An answer has only the last term, because its request was
+    /// compared already.
     pub(super) fn attach_term_history(&self, message: &mut Message) {
         let since = match message.get_msg_type() {
-            MessageType::MsgAppend | MessageType::MsgHeartbeat => {
-                let progress = self.node.raft.prs().get(message.to);
-                progress.map_or(0, |progress| progress.matched.max(progress.pending_snapshot))
-            }
             MessageType::MsgSnapshot
             | MessageType::MsgRequestPreVote
             | MessageType::MsgRequestVote => 0,
-            _ => return,
+            _ if is_from_leader(message) => {
+                let progress = self.node.raft.prs().get(message.to);
+                progress.map_or(0, |progress| progress.matched.max(progress.pending_snapshot))
+            }
+            _ => u64::MAX,
         };
         message.mut_snapshot().data = self.term_history.encode(since);
     }
@@ -103,4 +100,16 @@ impl<E: Engine> Replica<E> {
         history.commit_to(log.committed);
         history
     }
+}
+
+/// Returns whether only a leader sends such a message.
+fn is_from_leader(message: &Message) -> bool {
+    matches!(
+        message.get_msg_type(),
+        MessageType::MsgAppend
+            | MessageType::MsgHeartbeat
+            | MessageType::MsgReadIndexResp
+            | MessageType::MsgSnapshot
+            | MessageType::MsgTimeoutNow
+    )
 }

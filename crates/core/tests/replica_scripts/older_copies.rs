@@ -1,7 +1,8 @@
 //! Random runs in which any node gets any earlier disk of its own back, and no witness refuses it.
 //!
 //! Writes are then lost, so the logs form a tree and not a line. But each node must stay on one branch:
-//! it keeps what it has applied, mixes no branches, and can be told from the nodes on other branches.
+//! it keeps what it has applied, mixes no branches, serves no read for a leader on another branch,
+//! and can be told from the nodes there.
 
 use std::collections::BTreeMap;
 
@@ -45,6 +46,7 @@ struct Run {
     /// Write that comes before each write.
     parents: BTreeMap<u64, Option<u64>>,
     writes: u64,
+    reads: u64,
     has_met_rival: bool,
 }
 
@@ -61,6 +63,7 @@ impl Run {
             branches: BTreeMap::new(),
             parents: BTreeMap::new(),
             writes: 0,
+            reads: 0,
             has_met_rival: false,
         };
         run.restart_all()?;
@@ -97,6 +100,7 @@ impl Run {
             2 => self.put_back(&group)?,
             _ => {}
         }
+        self.read(&group)?;
         for _ in 0..TICKS {
             for id in &group {
                 self.cluster.handle(*id, Event::Tick)?;
@@ -110,6 +114,24 @@ impl Run {
             self.cluster.out.clear();
         }
         self.check()
+    }
+
+    /// Lets each node read before it can notice that its leader has changed.
+    fn read(&mut self, group: &[u64]) -> Answer {
+        for id in group {
+            self.cluster.read(*id, 1)?;
+            self.cluster.stabilize(group)?;
+            self.reads += 1;
+            if self.cluster.out.contains(&format!("answer r{}: readable", self.reads)) {
+                let leader = self.branch(self.status(*id).role.leader_id)?;
+                assert_eq!(
+                    self.branch(*id)?,
+                    leader,
+                    "node {id} reads another log than its leader's"
+                );
+            }
+        }
+        Ok(())
     }
 
     fn status(&self, id: u64) -> Status {
