@@ -137,6 +137,15 @@ pub(super) fn rival_with_quorum(rival: &Report, own: &Report) -> String {
     )
 }
 
+pub(super) fn gone_on_from_copy(witness: &Report, own: &Report) -> String {
+    format!(
+        "{}, and a quorum, and knows that this member has had more on its disk; {KEEP}; add it to the \
+         other side under a new id, with another directory; or, to go on from these data, stop the other \
+         side and start this member again",
+        two_sides(witness, own)
+    )
+}
+
 pub(super) fn listed_elsewhere(peer: &Report) -> String {
     format!(
         "{} belongs to another cluster, which has a quorum and lists this member's URL; this member \

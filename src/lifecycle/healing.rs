@@ -165,12 +165,15 @@ impl Lifecycle {
     /// Sends the application to the leader of a member's side.
     fn apply(&mut self, side: &Report, survey: &Survey, effects: &mut Vec<Effect>) {
         let Some(applicant) = &self.options.applicant else { return };
-        let is_parted = self.replicated.is_some() && !side.fits(&self.own_report());
+        let own = self.own_report();
+        let is_parted = self.replicated.is_some() && !side.fits(&own);
         if is_parted || self.own_data().is_some_and(|lineage| !lineage.fits(&side.lineage)) {
             return effects.push(Effect::Warn(advice::unfit_rival(side)));
         }
+        // A member that lags may fit this one and its rivals alike, so each leader is compared too.
+        let leaders: Vec<_> =
+            survey.leaders_of(side).filter(|(_, it)| own.may_follow(it)).collect();
         // Taking turns gets past a former leader that does not know of its successor yet.
-        let leaders: Vec<_> = survey.leaders_of(side).collect();
         let Some((url, leader)) = leaders.get(self.surveys as usize % leaders.len().max(1)) else {
             return effects.push(Effect::Wait(advice::no_leader_to_ask()));
         };

@@ -78,7 +78,7 @@ impl Lineage {
             let (id, incarnation) = pair.split_once('=')?;
             u64::from_str_radix(id, 16).ok().zip(u64::from_str_radix(incarnation, 16).ok())
         };
-        text.split_whitespace().map(pair).collect::<Option<_>>().map(Self)
+        text.split_ascii_whitespace().map(pair).collect::<Option<_>>().map(Self)
     }
 
     pub(super) fn of_member(id: u64, incarnation: u64) -> Self {

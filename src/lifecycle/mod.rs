@@ -91,8 +91,8 @@ pub struct Lifecycle {
     /// sight: the only witness of a lost disk may be down for a moment.
     withdrawal: Option<String>,
     rivalry: Option<Rivalry>,
-    /// States of this member that peers have named when they refused its streams, by the peer's id.
-    /// Earlier versions leave them out of their reports.
+    /// States of this member that peers have named in refusals since the last survey, by the peer's
+    /// id. Earlier versions leave them out of their reports.
     refusals: PeerStates,
     /// Whether the last survey has found a member of any cluster.
     sees_cluster: bool,
@@ -186,6 +186,7 @@ impl Lifecycle {
             self.follow_plan(survey, effects);
             self.heal(survey, effects);
         }
+        self.refusals = PeerStates::default();
         // A caller may be the only way to the cluster of a member without data.
         if !self.is_homeless() {
             self.callers.clear();

@@ -62,14 +62,22 @@ impl Lifecycle {
         if let Some(refusal) = self.check_older_copy(survey, effects) {
             return effects.push(Effect::Refuse(refusal));
         }
-        let working =
+        let mut working =
             peers.filter(|peer| !peer.is_on_side_of(&own) && survey.has_quorum(peer, None));
         let accident = self.is_founded_by_accident(&own, survey).then_some(Mark::FoundedTwice);
         if let Some(mark) =
-            working.filter_map(|rival| outranking(rival, &own)).chain(accident).max()
+            working.clone().filter_map(|rival| outranking(rival, &own)).chain(accident).max()
         {
             self.mark(mark, effects);
             self.withdraw(advice::outranked(self.options.id, mark), effects);
+        }
+        // Of two histories with a quorum, the one whose disks have gone back is the accident.
+        let is_witness =
+            |it: &&Report| it.lineage.fits(&own.lineage) && self.older_copy(it).is_some();
+        if let Some(witness) = working.find(is_witness)
+            && survey.has_quorum(&own, Some(&own))
+        {
+            self.withdraw(advice::gone_on_from_copy(witness, &own), effects);
         }
         self.update_contacts(effects);
         if self.withdrawal.is_none() {
@@ -79,30 +87,18 @@ impl Lifecycle {
         effects.extend(survey.side_of(&own).map(|peer| Effect::Learn(peer.members().clone())));
     }
 
-    /// Withdraws if a peer knows that this member has had more on its disk: it could vote twice in
-    /// a term, and lacks entries that it has confirmed. Returns a refusal instead if the member is
-    /// only starting, does not heal itself, and its side works without it.
+    /// Withdraws if a peer of its side knows that this member has had more on its disk: it could vote
+    /// twice in a term, and lacks entries that it has confirmed. Returns a refusal instead if the member
+    /// is only starting, does not heal itself, and its side works without it.
     pub(super) fn check_older_copy(
         &mut self,
         survey: &Survey,
         effects: &mut Vec<Effect>,
     ) -> Option<Fatal> {
         let own = self.own_report();
-        let id = self.options.id;
-        // This state was read after every report, so only a lost write can make it the older one.
-        let present = self.replicated.as_ref()?.durable_state;
-        // A copy that has gone on is a side of its own, which only a side with a quorum may stop.
-        let is_witness = |peer: &&Report| {
-            peer.fits(&own) || (peer.lineage.fits(&own.lineage) && survey.has_quorum(peer, None))
-        };
-        let (witness, known) =
-            survey.running(self.cluster_id()).filter(is_witness).find_map(|peer| {
-                let refused = self.refusals.of(peer.hello.member_id).copied();
-                let known = peer.known_state_of(id).or(refused)?;
-                present.are_behind(&known).then_some((peer, known))
-            })?;
-        let older_copy = advice::older_copy(id, witness.hello.member_id, &present, &known);
-        if !self.runs && !self.heals() && witness.fits(&own) && survey.has_quorum(witness, None) {
+        let (witness, older_copy) =
+            survey.side_of(&own).find_map(|peer| Some((peer, self.older_copy(peer)?)))?;
+        if !self.runs && !self.heals() && survey.has_quorum(witness, None) {
             return Some(older_copy);
         }
         self.is_outdated = true;
@@ -112,6 +108,16 @@ impl Lifecycle {
         };
         self.withdraw(why, effects);
         None
+    }
+
+    /// Compares the state that a peer knows of this member with the present one. That one was read
+    /// later, so only a lost write to the disk can make it the older.
+    fn older_copy(&self, peer: &Report) -> Option<Fatal> {
+        let id = self.options.id;
+        let witness = peer.hello.member_id;
+        let present = self.replicated.as_ref()?.durable_state;
+        let known = peer.known_state_of(id).or(self.refusals.of(witness).copied())?;
+        present.are_behind(&known).then(|| advice::older_copy(id, witness, &present, &known))
     }
 
     /// Keeps the contacts to those that the applied members lack.

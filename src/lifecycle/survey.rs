@@ -99,6 +99,11 @@ impl Report {
                 || mutant!(IgnoreOtherHistory))
     }
 
+    /// Returns whether a leader has all entries that this member has committed, as far as that shows.
+    pub(super) fn may_follow(&self, leader: &Self) -> bool {
+        self.term_history.may_follow(&leader.term_history)
+    }
+
     pub(super) fn is_on_side_of(&self, other: &Self) -> bool {
         self.hello.cluster_id == other.hello.cluster_id && self.fits(other)
     }

@@ -135,6 +135,8 @@ impl World {
                 .any(|(removed, log)| Some(*removed) == id && data.is_prefix_of(log))
         };
         match effect {
+            // Damaged data show no term history, so nobody can tell whether the copies lack their writes.
+            Effect::SetAside(_) if disk.damaged.is_some() && self.has_copy_gone_on => {}
             Effect::SetAside(lineage) if *lineage != Lineage::default() => {
                 assert!(
                     own.is_some_and(is_retired),

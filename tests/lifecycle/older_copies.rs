@@ -1,6 +1,9 @@
 //! Older copies that form a quorum and go on, and the members with the original log that return.
 
-use metastore::raftlog::PeerStates;
+use metastore::{
+    lifecycle::Event,
+    raftlog::{DurableState, PeerStates},
+};
 
 use super::{
     actions::Action,
@@ -171,7 +174,9 @@ fn a_copy_of_a_former_sole_voter_yields_to_the_quorum_that_remembers_it() {
     for _start in 0..2 {
         (0..2).for_each(|_| world.settle());
         assert!(world.serves(1) && world.serves(2));
-        assert!(world.lifecycle(0).doubt().is_some_and(|why| why.contains("is an older copy")));
+        assert!(
+            world.lifecycle(0).doubt().is_some_and(|why| why.contains("has had more on its disk"))
+        );
         assert_keeps(&mut world, 0, &written);
         world.start(0);
     }
@@ -216,4 +221,41 @@ fn a_leftover_copy_does_not_stop_the_members_that_got_their_disks_back() {
         assert!(world.serves(1) && world.lifecycle(0).doubt().is_some(), "rule 2: {more_writes}");
         assert_keeps(&mut world, 1, &original);
     }
+}
+
+#[test]
+fn a_member_that_fits_both_sides_leads_no_applicant_to_the_other() {
+    let mut world = grown(healing::healing((5, 5, false)));
+    assert!(world.act(Action::Stop, 3));
+    (0..3).for_each(|at| world.copy_disk(at));
+    assert!(world.write_through(4) && world.act(Action::Accuse, 4));
+    let original = world.data_mut(4).clone();
+    [0, 1, 2, 4].into_iter().for_each(|at| assert!(world.act(Action::Stop, at)));
+    (0..3).for_each(|at| assert!(world.act(Action::PutBack, at)));
+    assert!(world.write_through(0));
+
+    // The survey of the applicant comes before the lagging member has caught up.
+    assert!(world.act(Action::Start, 3) && world.act(Action::Start, 4));
+    world.settle();
+    assert_keeps(&mut world, 4, &original);
+}
+
+#[test]
+fn a_refusal_counts_only_in_the_next_survey() {
+    let mut world = grown(empty((3, 3, false)));
+    let known = DurableState { term: 99, ..DurableState::default() };
+    assert!(world.act(Action::Stop, 1));
+    world.deliver(0, Event::Outdated(2, known));
+    world.survey(0);
+    // The peer may come back with another disk than the one that has refused.
+    world.data_mut(1).peer_states = PeerStates::default();
+    assert!(world.act(Action::Start, 1));
+    world.settle();
+    assert!(world.serves(0));
+
+    // The report of an earlier version lacks the known states, so its refusal is the evidence.
+    world.data_mut(1).peer_states = PeerStates::default();
+    world.deliver(0, Event::Outdated(2, known));
+    world.survey(0);
+    assert!(!world.takes_part(0));
 }
