@@ -36,6 +36,10 @@ impl<E: Engine> Replica<E> {
         if !self.hears_rival() {
             slog::warn!(self.logger, "ignoring member {from}: its log contradicts this member's");
         }
+        // The former leader is back on an older copy, and must get no more requests from here.
+        if from == self.node.raft.leader_id {
+            self.node.raft.leader_id = raft::INVALID_ID;
+        }
         let recent_ticks = RECENT_TIMEOUTS * self.options.election_ticks as u64;
         self.rival_heard_until = self.now + recent_ticks;
     }

@@ -17,7 +17,7 @@ use crate::{
         AddMember, ChangeAuth, Command, Founder, FoundingRecord, Identity, LogPosition,
         RemoveMember, RequestId, Unit, change_auth::Change, command::Op,
     },
-    raftlog::{self, LogWriter, Persist, RaftLog, Recovered},
+    raftlog::{self, LogWriter, Persist, RaftLog, Recovered, TermHistory},
     storage::memory::MemoryEngine,
     version::AUTH,
 };
@@ -444,4 +444,31 @@ fn a_heartbeat_is_answered_during_a_write_unless_the_term_is_new_or_the_disk_has
         rig.handle(Event::Tick);
     }
     assert!(!answers_heartbeat(&mut rig), "each answer would bring another append");
+}
+
+#[test]
+fn a_follower_forgets_a_leader_that_comes_back_with_another_log() {
+    let message_of = |nonce| {
+        let mut first = Entry { index: 2, term: 2, ..Entry::default() };
+        TermHistory::sign(&mut first, nonce);
+        let mut history = TermHistory::default();
+        history.append(std::slice::from_ref(&first));
+        let mut append = message(MessageType::MsgAppend, 2);
+        append.index = 1;
+        append.log_term = 1;
+        append.mut_entries().push(first);
+        append.mut_snapshot().data = history.encode(0);
+        append
+    };
+    let mut rig = Rig::found(3);
+    rig.step(message_of(7));
+    rig.settle();
+    assert_eq!(rig.take_sent().len(), 1);
+    assert_eq!(rig.replica.status().role.leader_id, 2);
+
+    rig.step(message_of(8));
+    rig.settle();
+    assert_eq!(rig.take_sent(), []);
+    let status = rig.replica.status();
+    assert!(status.hears_rival && status.role.leader_id == 0);
 }
