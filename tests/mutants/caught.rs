@@ -108,6 +108,7 @@ enum Check {
     MachineModel,
     MachineScripts,
     ReplicaScripts,
+    Branches,
     Directory,
     Comparison,
     MarkedCorrupt,
@@ -119,7 +120,7 @@ enum Check {
 }
 
 impl Check {
-    const ALL: [Self; 15] = [
+    const ALL: [Self; 16] = [
         Self::Simulator,
         Self::Lifecycle,
         Self::OlderCopies,
@@ -127,6 +128,7 @@ impl Check {
         Self::MachineModel,
         Self::MachineScripts,
         Self::ReplicaScripts,
+        Self::Branches,
         Self::Directory,
         Self::Comparison,
         Self::MarkedCorrupt,
@@ -147,6 +149,7 @@ impl Check {
             Self::MachineModel => "machine_model::the_state_machine_in_memory_matches_the_model",
             Self::MachineScripts => "machine_scripts::",
             Self::ReplicaScripts => "replica_scripts::",
+            Self::Branches => "replica_scripts::older_copies::",
             Self::Directory => "a_peer_that_lost_data_is_rejected",
             Self::Comparison => "comparison::",
             Self::MarkedCorrupt => "corruption_alarm::",
@@ -167,6 +170,7 @@ impl Check {
             Self::MachineModel => "machine_model",
             Self::MachineScripts => "machine_scripts",
             Self::ReplicaScripts => "replica_scripts",
+            Self::Branches => "branches",
             Self::Directory => "directory",
             Self::Comparison => "comparison",
             Self::MarkedCorrupt => "corruption_alarm",
@@ -197,7 +201,7 @@ impl Check {
             // The simulator puts back no quorum of older copies, because that loses writes.
             Mutant::IgnoreLeaderNonce
             | Mutant::FollowIncompleteLeader
-            | Mutant::ForgetTermHistory => Self::ReplicaScripts,
+            | Mutant::ForgetTermHistory => Self::Branches,
             _ if NEED_EXACT_MOMENT.contains(&mutant) => Self::ReplicaScripts,
             Mutant::ServeBesideRival
             | Mutant::YieldWithoutQuorum
@@ -355,6 +359,10 @@ fn in_parallel(runs: &[(Option<Mutant>, Check)]) -> Vec<String> {
 fn run(mutant: Option<Mutant>, check: Check) -> Ending {
     let mut command = Command::new(std::env::current_exe().expect("a test knows its path"));
     command.args([check.filter(), "--include-ignored", "--nocapture", "--test-threads=1"]);
+    if check == Check::ReplicaScripts {
+        // These random runs would double the time of each mutant of the scripts.
+        command.args(["--skip", Check::Branches.filter()]);
+    }
     // The golden scripts are found relative to their crate.
     command.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/crates/core"));
     command.env_remove("UPDATE_GOLDENFILES").env_remove("RUST_BACKTRACE").env_remove(VARIABLE);

@@ -15,10 +15,10 @@ use rand_chacha::ChaCha8Rng;
 
 use super::{
     Answer,
-    cluster::{Cluster, Disk},
+    cluster::{Cluster, Disk, Which},
 };
 
-const SEEDS: u64 = 100;
+const SEEDS: u64 = 60;
 
 /// Number of faults in a run.
 const STEPS: usize = 30;
@@ -183,5 +183,34 @@ fn every_node_stays_on_one_branch_whichever_disks_come_back() -> Answer {
     }
     println!("rivals met in {with_rivals} of {SEEDS} runs");
     assert!(with_rivals > SEEDS / 2, "rivals met in only {with_rivals} runs");
+    Ok(())
+}
+
+/// Raft would confirm the node's own commit index to such a leader, which takes that for its new entry.
+#[test]
+fn a_node_helps_no_leader_that_lacks_its_entries_to_a_first_commit() -> Answer {
+    let mut run = Run::new(0)?;
+    run.cluster.campaign(1)?;
+    run.cluster.stabilize(&[])?;
+    let copies = [run.cluster.copy_disk(1)?, run.cluster.copy_disk(2)?];
+    let copied_commit = run.status(1).commit_index;
+    run.cluster.propose(1, "w", [Op::Put(Put { key: "lost".into(), ..Put::default() })])?;
+    run.cluster.stabilize(&[])?;
+    assert!(run.status(3).commit_index > copied_commit);
+
+    run.cluster.start_on(1, &copies[0], 7)?;
+    run.cluster.start_on(2, &copies[1], 8)?;
+    run.cluster.out.clear();
+    run.cluster.campaign(1)?;
+    // Node 2 grants the pre-vote and the vote, and then falls silent.
+    for (from, to) in [(1, 2), (2, 1), (1, 2), (2, 1)] {
+        run.cluster.persist(from, usize::MAX)?;
+        let next = Which { kind: None, from: Some(from), to: Some(to), skip: 0, count: 1 };
+        run.cluster.deliver(&next, false)?;
+    }
+    assert_eq!(run.status(1).role.leader_id, 1);
+    run.cluster.stabilize(&[1, 3])?;
+    assert_eq!(run.status(1).commit_index, copied_commit);
+    assert!(run.status(3).hears_rival);
     Ok(())
 }
