@@ -98,7 +98,10 @@ pub(super) fn outranked(id: u64, mark: Mark) -> String {
     let id = name(id);
     let (what, remedy) = match mark {
         Mark::FoundedTwice => (
-            format!("the cluster was founded twice: member {id} began without data, beside others"),
+            format!(
+                "the cluster was founded twice: member {id} began beside others, without data or with a \
+                 copy from before the cluster grew"
+            ),
             "remove the file `founded-twice` of each member on this side",
         ),
         _ => (
@@ -134,15 +137,6 @@ pub(super) fn rival_with_quorum(rival: &Report, own: &Report) -> String {
          from this member alone, {RECOVER}; to let it join the other side, add it there under a new \
          id, with another directory",
         two_sides(rival, own)
-    )
-}
-
-pub(super) fn gone_on_from_copy(witness: &Report, own: &Report) -> String {
-    format!(
-        "{}, and a quorum, and knows that this member has had more on its disk; {KEEP}; add it to the \
-         other side under a new id, with another directory; or, to go on from these data, stop the other \
-         side and start this member again",
-        two_sides(witness, own)
     )
 }
 

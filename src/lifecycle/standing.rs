@@ -1,7 +1,7 @@
 //! Standing of a member with data: whether it may take part, must doubt itself, or was removed.
 
 use super::{Effect, Lifecycle, Mark, Report, Survey, advice, entries};
-use crate::error::Fatal;
+use crate::{error::Fatal, proto::Members};
 
 /// Number of surveys in a row without a rival that end a doubt. A single answer may be lost.
 const CALM_SURVEYS: u32 = 3;
@@ -62,22 +62,14 @@ impl Lifecycle {
         if let Some(refusal) = self.check_older_copy(survey, effects) {
             return effects.push(Effect::Refuse(refusal));
         }
-        let mut working =
+        let working =
             peers.filter(|peer| !peer.is_on_side_of(&own) && survey.has_quorum(peer, None));
         let accident = self.is_founded_by_accident(&own, survey).then_some(Mark::FoundedTwice);
         if let Some(mark) =
-            working.clone().filter_map(|rival| outranking(rival, &own)).chain(accident).max()
+            working.filter_map(|rival| outranking(rival, &own)).chain(accident).max()
         {
             self.mark(mark, effects);
             self.withdraw(advice::outranked(self.options.id, mark), effects);
-        }
-        // Of two histories with a quorum, the one whose disks have gone back is the accident.
-        let is_witness =
-            |it: &&Report| it.lineage.fits(&own.lineage) && self.older_copy(it).is_some();
-        if let Some(witness) = working.find(is_witness)
-            && survey.has_quorum(&own, Some(&own))
-        {
-            self.withdraw(advice::gone_on_from_copy(witness, &own), effects);
         }
         self.update_contacts(effects);
         if self.withdrawal.is_none() {
@@ -96,8 +88,15 @@ impl Lifecycle {
         effects: &mut Vec<Effect>,
     ) -> Option<Fatal> {
         let own = self.own_report();
-        let (witness, older_copy) =
-            survey.side_of(&own).find_map(|peer| Some((peer, self.older_copy(peer)?)))?;
+        let id = self.options.id;
+        // This state was read after every report, so only a lost write can make it the older one.
+        let present = self.replicated.as_ref()?.durable_state;
+        let (witness, known) = survey.side_of(&own).find_map(|peer| {
+            let refused = self.refusals.of(peer.hello.member_id).copied();
+            let known = peer.known_state_of(id).or(refused)?;
+            present.are_behind(&known).then_some((peer, known))
+        })?;
+        let older_copy = advice::older_copy(id, witness.hello.member_id, &present, &known);
         if !self.runs && !self.heals() && survey.has_quorum(witness, None) {
             return Some(older_copy);
         }
@@ -108,16 +107,6 @@ impl Lifecycle {
         };
         self.withdraw(why, effects);
         None
-    }
-
-    /// Compares the state that a peer knows of this member with the present one. That one was read
-    /// later, so only a lost write to the disk can make it the older.
-    fn older_copy(&self, peer: &Report) -> Option<Fatal> {
-        let id = self.options.id;
-        let witness = peer.hello.member_id;
-        let present = self.replicated.as_ref()?.durable_state;
-        let known = peer.known_state_of(id).or(self.refusals.of(witness).copied())?;
-        present.are_behind(&known).then(|| advice::older_copy(id, witness, &present, &known))
     }
 
     /// Keeps the contacts to those that the applied members lack.
@@ -170,14 +159,19 @@ impl Lifecycle {
 /// A force says so. And a cluster that still consists of its founders, who began without data, can
 /// only have a quorum beside another one if those founders were wiped: it is the accident. A single
 /// member does not prove that, because it may be a copy that somebody has forced or restored.
+///
+/// After older copies, either side may have gained or lost members. Only a single member that has removed
+/// none of the other side's counts as the accident: its disk is from before the cluster grew.
 fn outranking(winner: &Report, loser: &Report) -> Option<Mark> {
-    // Either history of one lineage may have gained or lost members.
+    let members = &winner.members().members;
     if winner.lineage.fits(&loser.lineage) {
-        return None;
+        let Members { members: lone, removed_ids, .. } = loser.members();
+        let has_shrunk = members.iter().any(|member| removed_ids.contains(&member.id));
+        return (members.len() > 1 && lone.len() == 1 && !has_shrunk).then_some(Mark::FoundedTwice);
     }
     if winner.supersedes(loser) {
         return Some(Mark::Superseded(winner.lineage.fork()));
     }
-    let is_established = !winner.is_blank_founding() && winner.members().members.len() > 1;
+    let is_established = !winner.is_blank_founding() && members.len() > 1;
     (is_established && loser.is_blank_founding()).then_some(Mark::FoundedTwice)
 }

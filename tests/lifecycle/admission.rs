@@ -136,7 +136,10 @@ impl World {
         };
         match effect {
             // Damaged data show no term history, so nobody can tell whether the copies lack their writes.
-            Effect::SetAside(_) if disk.damaged.is_some() && self.has_copy_gone_on => {}
+            // The manual lists that, and from here on these data count as retired.
+            Effect::SetAside(_) if disk.damaged.is_some() && self.has_copy_gone_on => {
+                self.removals.extend(own.map(|own| (own.identity.member_id, own.log.clone())));
+            }
             Effect::SetAside(lineage) if *lineage != Lineage::default() => {
                 assert!(
                     own.is_some_and(is_retired),

@@ -167,41 +167,54 @@ fn with_early_copies(machines: usize, founders: usize) -> World {
 }
 
 #[test]
-fn a_copy_of_a_former_sole_voter_yields_to_the_quorum_that_remembers_it() {
-    let mut world = with_early_copies(3, 1);
-    assert!(world.act(Action::PutBack, 0) && world.write_through(0));
+fn a_copy_of_a_former_cluster_of_one_stops_for_good_and_stops_nobody() {
+    let mut world = parted(with_early_copies(3, 1), &[0]);
     let written = world.data_mut(0).clone();
-    for _start in 0..2 {
-        (0..2).for_each(|_| world.settle());
-        assert!(world.serves(1) && world.serves(2));
-        assert!(
-            world.lifecycle(0).doubt().is_some_and(|why| why.contains("has had more on its disk"))
-        );
-        assert_keeps(&mut world, 0, &written);
-        world.start(0);
+    assert!([1, 2, 0].into_iter().all(|at| world.act(Action::Start, at)));
+    for at in [1, 2, 0] {
+        world.survey(at);
+        assert!(world.serves(1) && world.serves(2), "rule 2");
     }
+    // The doubt outlasts a start without the others.
+    assert!(world.act(Action::Cut, 0));
+    world.start(0);
+    assert!(world.lifecycle(0).doubt().is_some_and(|why| why.contains("before the cluster grew")));
+    assert_keeps(&mut world, 0, &written);
+}
+
+#[test]
+fn copies_from_before_the_cluster_shrank_do_not_outrank_its_last_member() {
+    let mut world = grown(empty((3, 3, false)));
+    for at in 1..3 {
+        assert!(world.act(Action::Remove, at) && world.act(Action::Cut, at));
+    }
+    assert!((1..3).all(|at| world.act(Action::PutBack, at)) && world.write_through(1));
+    assert!((1..3).all(|at| world.act(Action::Cut, at)));
+    world.settle();
+    assert!(world.all().all(|at| !world.serves(at)), "rule 1: a side acknowledges writes");
+
+    assert!((1..3).all(|at| world.act(Action::Stop, at)));
+    world.settle();
+    assert!(world.serves(0));
 }
 
 #[test]
 fn copies_from_before_the_cluster_grew_and_the_original_quorum_both_stop() {
-    for (machines, founders, copies) in [(3, 1, &[0][..]), (5, 3, &[0, 1])] {
-        let mut parted = parted(with_early_copies(machines, founders), copies);
-        let witness = machines - 1;
-        let original = parted.data_mut(witness).clone();
-        // The originals run already, and meet the copies when those start.
-        (copies.len()..machines).for_each(|at| assert!(parted.act(Action::Start, at)));
-        parted.settle();
-        assert!(parted.serves(witness));
-        copies.iter().for_each(|at| assert!(parted.act(Action::Start, *at)));
-        parted.settle();
-        assert!(parted.all().all(|at| !parted.serves(at)), "rule 1: a side acknowledges writes");
-        assert!(parted.all().all(|at| parted.lifecycle(at).doubt().is_some()), "rule 3");
+    let mut world = parted(with_early_copies(5, 3), &[0, 1]);
+    let original = world.data_mut(4).clone();
+    // The originals run already, and meet the copies when those start.
+    (2..5).for_each(|at| assert!(world.act(Action::Start, at)));
+    world.settle();
+    assert!(world.serves(4));
+    (0..2).for_each(|at| assert!(world.act(Action::Start, at)));
+    world.settle();
+    assert!(world.all().all(|at| !world.serves(at)), "rule 1: a side acknowledges writes");
+    assert!(world.all().all(|at| world.lifecycle(at).doubt().is_some()), "rule 3");
 
-        copies.iter().for_each(|at| assert!(parted.act(Action::Stop, *at)));
-        parted.settle();
-        assert!(parted.serves(witness), "rule 2: the originals have the only quorum");
-        assert_keeps(&mut parted, witness, &original);
-    }
+    (0..2).for_each(|at| assert!(world.act(Action::Stop, at)));
+    world.settle();
+    assert!(world.serves(4), "rule 2: the originals have the only quorum");
+    assert_keeps(&mut world, 4, &original);
 }
 
 #[test]
