@@ -59,11 +59,11 @@ class Pod:
             ["unshare", "--net", "sh", "-c", script], stdout=subprocess.PIPE
         )
         assert self.pause.stdout and self.pause.stdout.readline()
-        link = f"pod{node.next_host}"
+        self.link = f"pod{node.next_host}"
         node.next_host += 1
         peer = ["peer", "name", "eth0", "netns", str(self.pause.pid)]
-        run("ip", "link", "add", link, "type", "veth", *peer)
-        run("ip", "link", "set", link, "master", "bridge0", "up")
+        run("ip", "link", "add", self.link, "type", "veth", *peer)
+        run("ip", "link", "set", self.link, "master", "bridge0", "up")
         setup = f"ip address add {self.address}/24 dev eth0; ip link set eth0 up; ip link set lo up"
         run(*self.enter(), "sh", "-ec", setup)
         self.process: subprocess.Popen[bytes] | None = None
@@ -156,6 +156,8 @@ class Pod:
         if self.process:
             self.process.terminate()
             assert self.process.wait(timeout=30) == 0, f"{self.name} did not stop in order"
+        # A namespace takes its links along only later, and the next node uses the same names.
+        run("ip", "link", "delete", self.link)
         self.pause.kill()
         self.pause.communicate()
 
