@@ -10,11 +10,11 @@ use std::sync::Arc;
 
 use raft::eraftpb::{Message, MessageType};
 
-use super::{Effect, Replica, in_flight::Write};
+use super::{Effect, Replica};
 use crate::{
     machine,
     proto::LogPosition,
-    raftlog::{DurableState, PeerStates, Persist},
+    raftlog::{DurableState, PeerStates},
     storage::Engine,
 };
 
@@ -99,26 +99,15 @@ impl<E: Engine> Replica<E> {
     /// has included them for an election timeout. Both are evidence against older copies, so a member
     /// that is killed while there are no writes has to remember them, too.
     pub(super) fn write_news(&mut self, effects: &mut Vec<Effect>) {
-        let hard_state = self.node.store().hard_state();
-        if self.persisting.written_commit() < hard_state.commit {
+        if self.persisting.written_commit() < self.node.store().hard_state().commit {
             self.peer_durability.news_since.get_or_insert(self.now);
         }
         let is_due = self.peer_durability.news_age(self.now) >= self.options.election_ticks as u64;
         if !is_due || !self.persisting.is_idle() || mutant!(ForgetWhatWasHeard) {
             return;
         }
-        let hard_state = Some(hard_state.clone());
-        let number = self.persisting.next_number();
-        let write = Write { number, born: self.now, ..Write::default() };
-        self.persisting.push(Write { hard_state: hard_state.clone(), ..write });
         let peer_states = self.peer_durability.take_news();
-        effects.push(Effect::Persist(Persist {
-            number,
-            hard_state,
-            peer_states,
-            sync: true,
-            ..Persist::default()
-        }));
+        self.persist_hard_state(peer_states, effects);
     }
 
     /// Adds to a heartbeat the position up to which the leader's own log is durable, and the index

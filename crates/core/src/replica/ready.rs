@@ -11,6 +11,8 @@
 //! (`applied_to` in its raft_log.rs), a crash could leave a state that is ahead of its log, and the
 //! fence of `early_reads` would no longer cover all that clients have seen.
 
+use std::sync::Arc;
+
 use protobuf::Message as _;
 use raft::{
     StateRole,
@@ -18,7 +20,12 @@ use raft::{
 };
 
 use super::{Effect, Replica, in_flight::Write};
-use crate::{error::Fatal, proto::LogPosition, raftlog::Persist, storage::Engine};
+use crate::{
+    error::Fatal,
+    proto::LogPosition,
+    raftlog::{PeerStates, Persist},
+    storage::Engine,
+};
 
 /// Maximum bytes of entries in one append. A larger entry gets an append of its own.
 pub(super) const MAX_APPEND_BYTES: usize = 1 << 20;
@@ -190,9 +197,17 @@ impl<E: Engine> Replica<E> {
     /// Makes the commit index of a configuration change durable. Every member does so, not only the
     /// leader.
     pub(super) fn persist_commit(&mut self, index: u64, effects: &mut Vec<Effect>) {
-        if self.persisting.written_commit() >= index {
-            return;
+        if self.persisting.written_commit() < index {
+            self.persist_hard_state(None, effects);
         }
+    }
+
+    /// Makes the present hard state durable with a write of its own, together with any peer states.
+    pub(super) fn persist_hard_state(
+        &mut self,
+        peer_states: Option<Arc<PeerStates>>,
+        effects: &mut Vec<Effect>,
+    ) {
         // Raft has already handed out this hard state, so the entries up to its commit index are
         // written before it.
         let hard_state = self.node.store().hard_state().clone();
@@ -204,7 +219,7 @@ impl<E: Engine> Replica<E> {
             ..Write::default()
         });
         let hard_state = Some(hard_state);
-        let persist = Persist { number, hard_state, sync: true, ..Persist::default() };
+        let persist = Persist { number, hard_state, peer_states, sync: true, ..Persist::default() };
         effects.push(Effect::Persist(persist));
     }
 
