@@ -171,7 +171,7 @@ impl Directory {
         let mut sources = self.shared.sources.lock();
         sources.addresses.retain(|id, _| !applied.removed_ids.contains(id));
         for member in &applied.members {
-            sources.address(member.id).reached.get_or_insert_with(|| member.peer_url.clone());
+            sources.address(member.id).note_listed(&member.peer_url);
         }
         sources.unconfirmed.retain(|id, unconfirmed| is_news(&applied, *id, &unconfirmed.peer_url));
         sources.applied = applied;

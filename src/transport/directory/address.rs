@@ -21,17 +21,27 @@ const MAX_SUGGESTED: usize = 8;
 /// Knowledge of a member's address beside its listed URLs.
 #[derive(Debug, Default)]
 pub(super) struct Address {
-    /// URL at which the member last accepted a stream. Until it has, its first listed URL.
+    /// URL at which the member last accepted a stream. Until it has, its first listed plain URL.
     pub reached: Option<String>,
     /// URL that the member last announced for itself.
     pub claimed: Option<String>,
-    /// URLs from this member's flags and from other peers, until the member is reached.
+    /// URLs from flags, from other peers and from earlier lists, until the member is reached.
     pub suggested: Vec<String>,
     /// Whether the member's last stream to this one used TLS.
     pub calls_with_tls: bool,
 }
 
 impl Address {
+    /// Keeps a listed URL of a member that was never reached, because the next one may be wrong. An
+    /// https URL must not pass for reached: the member may have no certificate yet.
+    pub fn note_listed(&mut self, url: &str) {
+        match self.reached {
+            Some(_) => {}
+            None if is_https(url) => self.suggest(url),
+            None => self.reached = Some(url.to_owned()),
+        }
+    }
+
     pub fn suggest(&mut self, url: &str) {
         if !self.suggested.iter().any(|known| known == url) {
             self.suggested.insert(0, url.to_owned());
@@ -47,9 +57,10 @@ impl Address {
         reported: Option<&Member>,
         accepts_plain: bool,
     ) -> Vec<String> {
-        let is_plain = |url: &Option<String>| url.as_ref().is_some_and(|url| !is_https(url));
-        let allows_plain = !is_https(&listed.peer_url)
-            || (is_plain(&self.reached) && (accepts_plain || is_plain(&self.claimed)));
+        let has_used_tls = self.reached.as_deref().is_some_and(is_https);
+        let claims_plain = self.claimed.as_deref().is_some_and(|url| !is_https(url));
+        let allows_plain =
+            !is_https(&listed.peer_url) || (!has_used_tls && (accepts_plain || claims_plain));
         let candidates = (self.reached.iter().cloned())
             .chain(listed.peer_urls())
             .chain(self.claimed.clone())
@@ -98,6 +109,16 @@ mod tests {
     fn a_member_is_called_without_tls_until_it_has_changed_to_it() {
         assert_eq!(urls(PLAIN, SECURE, true), [PLAIN, SECURE]);
         assert_eq!(urls(PLAIN, PLAIN, false), [PLAIN, SECURE]);
+    }
+
+    #[test]
+    fn a_listed_url_does_not_show_that_a_member_has_used_tls() {
+        let listed = Member { peer_url: SECURE.to_owned(), ..Member::default() };
+        let mut address = Address::default();
+        address.note_listed(SECURE);
+        address.suggest(PLAIN);
+        assert_eq!(address.urls(&listed, None, true), [SECURE, PLAIN]);
+        assert_eq!(address.urls(&listed, None, false), [SECURE]);
     }
 
     #[test]

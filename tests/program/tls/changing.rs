@@ -110,6 +110,22 @@ async fn https_urls_before_certificates_keep_the_quorum_and_can_be_taken_back() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_member_joins_while_the_others_have_https_urls_but_no_certificates() {
+    let mut cluster = Cluster::start(3).await;
+    list_with(&cluster, "https").await;
+    // The new member gets the list with its snapshot, before it has reached member 3.
+    cluster.node_mut(3).kill();
+    cluster.join(4, 1).await;
+    cluster.node_mut(2).kill();
+    cluster.node_mut(3).unset("--cluster");
+    cluster.node_mut(3).set("--peer-host", "127.0.0.1");
+    cluster.node_mut(3).start().await;
+    cluster.lead(4).await;
+    cluster.http(3).put("key", "joined").await;
+    cluster.assert_same_state().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn plain_connections_end_only_once_tls_works_and_then_for_good() {
     let mut cluster = Cluster::start(3).await;
     list_with(&cluster, "https").await;
