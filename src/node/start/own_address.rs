@@ -28,7 +28,7 @@ use crate::{
     machine,
     net::listener::{self, Sockets, Unbound},
     node::{Parts, handle::Running, markers::Marker},
-    proto::{Member, Members, SetClientUrl, SetPeerUrl, command::Op, outcome},
+    proto::{Members, SetClientUrl, SetPeerUrl, command::Op, outcome},
 };
 
 /// Pause between attempts.
@@ -43,19 +43,15 @@ impl Parts {
         let lacks_tls = is_https(&stored) && !self.listens_with_tls();
         let stays_plain = lacks_tls && reached.as_ref().is_some_and(|url| !is_https(url));
         let is_told = !self.config.lists_nobody();
-        let listed = normalize_peer_url(self.config.peer_url()).ok().filter(|listed| {
-            let is_others = |m: &Member| m.id != self.config.id && m.peer_url == *listed;
-            // If the list contains the stored URL, only this member's position in the list has
-            // changed.
-            let has_stored = self.config.cluster.iter().any(|entry| entry.url == stored);
-            let is_alone = members.members.len() < 2;
-            (is_told || is_alone)
-                && *listed != stored
-                && !has_stored
-                && !members.members.iter().any(is_others)
-        });
-        let is_news =
-            is_told && self.remembered_url().is_some_and(|last| Some(&last) != listed.as_ref());
+        let is_alone = members.members.len() < 2;
+        let listed = normalize_peer_url(self.config.peer_url()).ok();
+        let listed = listed.filter(|listed| (is_told || is_alone) && *listed != stored);
+        // A list in another order looks like members that have taken each other's addresses. Only
+        // in the second case the known URLs are no longer this machine's, so they come first.
+        let may_be_reordered = self.config.cluster.iter().any(|entry| entry.url == stored)
+            || members.members.iter().any(|member| Some(&member.peer_url) == listed.as_ref());
+        let has_changed = self.remembered_url().is_some_and(|last| Some(&last) != listed.as_ref());
+        let is_news = is_told && has_changed && !may_be_reordered;
         let known = (!stays_plain).then_some(stored).into_iter().chain(reached);
         let mut urls: Vec<_> = match is_news {
             true => listed.into_iter().chain(known).collect(),
@@ -265,6 +261,7 @@ impl Parts {
             "this member's URL has changed to {url}; announcing it to the others"
         );
         while present().is_some_and(|present| present != url) {
+            let mut members = running.directory.subscribe();
             let op = Op::SetPeerUrl(SetPeerUrl {
                 id,
                 peer_url: url.clone(),
@@ -275,10 +272,12 @@ impl Parts {
                 Ok(Some(outcome::Result::Conflict(why))) => {
                     slog::warn!(
                         self.logger,
-                        "this member cannot have the URL {url}: {why}; \
-                        correct --cluster"
+                        "this member gets the URL {url} once it is free: {why}; correct --cluster if \
+                        it is wrong; if members have exchanged their addresses, give one of them an \
+                        unused URL with `metastore member update`, and all take their own"
                     );
-                    return;
+                    // The directory outlives this task, so only a change ends the wait.
+                    let _changed = members.changed().await;
                 }
                 Ok(_) => return,
                 Err(why) => {

@@ -235,6 +235,32 @@ async fn member_with_an_unavailable_address_starts_after_the_suggested_fix() {
     .await;
 }
 
+#[tokio::test]
+async fn member_moves_to_an_address_that_another_member_is_still_listed_at() {
+    let mut cluster = Cluster::new(1);
+    let node = cluster.node_mut(1);
+    // An address that no machine has, like the old address after a move.
+    node.set("--cluster", format!("http://192.0.2.1:{}", node.peer_port));
+    node.set("--peer-host", "127.0.0.1");
+    node.start().await;
+    node.peer_port = free_port();
+    let new = node.peer_url();
+    node.http().add_member(2, &new, true).await;
+    node.stop().await;
+
+    node.unset("--peer-host");
+    node.set("--cluster", format!("1={new}"));
+    node.start().await;
+    node.wait_log(&format!("{new} is in use by member 2")).await;
+    let other = format!("http://127.0.0.1:{}", free_port());
+    list_at(&cluster, 2, &other).await;
+    let expected = [(1, new, false), (2, other, true)];
+    eventually("it has its new URL", async || {
+        (cluster.http(1).members().await == expected).then_some(())
+    })
+    .await;
+}
+
 /// Gives the node an `/etc/hosts` with these lines as its only source of host names. Returns the
 /// path of that file, or `None` if this user cannot create a mount namespace.
 fn with_hosts(node: &mut Node, home: &Cluster, lines: &str) -> Option<PathBuf> {
