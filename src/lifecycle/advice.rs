@@ -11,7 +11,7 @@ const REPLACE: &str = "remove it from the cluster and add it again under a new i
 
 /// Ways to read the data of a member in doubt.
 const KEEP: &str = "keep its data directory, which may hold writes that the others lack (stale \
-    reads and `snapshot save` show its state, unless they need a password: then force it)";
+    reads and `snapshot save` show its state; with a password, read it over HTTP)";
 
 /// Ways to continue from a single member.
 const RECOVER: &str = "restore its snapshot, or start it once with --force-new-cluster";

@@ -163,6 +163,32 @@ async fn a_wiped_sole_founder_yields_for_good_but_only_to_a_quorum() {
 }
 
 #[tokio::test]
+async fn a_cluster_of_one_in_doubt_can_be_read_with_a_password() {
+    let site = Site::new();
+    let first = site.serve(0, &[LENIENT]).await;
+    let _second = grow(&site, 1).await;
+    let third = grow(&site, 2).await;
+    drop((first, third));
+    wipe(&site, 0);
+    let _wiped = site.serve(0, &["--bcrypt-cost=4"]).await;
+    site.endpoint(0).put("key", "only copy").await;
+    site.call(0, "auth/user/add", json!({"name": "root", "password": "word"})).await;
+    site.call(0, "auth/user/grant", json!({"user": "root", "role": "root"})).await;
+    site.call(0, "auth/enable", json!({})).await;
+    let _third = site.start(2, &[]);
+    site.logged(0, "with a password, read it over HTTP").await;
+
+    let url = format!("{}/?list&consistency=stale", site.client_url(0));
+    let list = async |password| {
+        let request = reqwest::Client::new().get(&url).basic_auth("root", Some(password));
+        request.send().await.expect("an answer")
+    };
+    let listed = list("word").await.text().await.expect("a list");
+    assert!(listed.contains(r#""value":"only copy""#), "{listed}");
+    assert_eq!(list("wrong").await.status(), 401);
+}
+
+#[tokio::test]
 async fn two_sides_with_a_quorum_both_stop_until_one_is_stopped() {
     let Some(tool) = installed(&["etcdutl", "etcdctl"]) else { return };
     let site = Site::new();
