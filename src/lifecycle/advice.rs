@@ -98,10 +98,7 @@ pub(super) fn outranked(id: u64, mark: Mark) -> String {
     let id = name(id);
     let (what, remedy) = match mark {
         Mark::FoundedTwice => (
-            format!(
-                "the cluster was founded twice: member {id} began beside others, without data or with a \
-                 copy from before the cluster grew"
-            ),
+            format!("the cluster was founded twice: member {id} began without data, beside others"),
             "remove the file `founded-twice` of each member on this side",
         ),
         _ => (

@@ -45,8 +45,8 @@ pub struct Options {
 pub enum Mark {
     /// The log of its side has removed it.
     Removed,
-    /// Its side was founded while the cluster existed: without data, or from a copy of its former sole
-    /// member. It could otherwise serve an empty or old store whenever that cluster lacks a quorum.
+    /// Its side was founded without data while the cluster existed. It could otherwise serve an
+    /// empty store whenever that cluster lacks a quorum.
     FoundedTwice,
     /// The force with this fork has replaced its side, which could otherwise elect a leader again.
     Superseded(u64),

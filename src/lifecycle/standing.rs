@@ -1,7 +1,7 @@
 //! Standing of a member with data: whether it may take part, must doubt itself, or was removed.
 
 use super::{Effect, Lifecycle, Mark, Report, Survey, advice, entries};
-use crate::{error::Fatal, proto::Members};
+use crate::error::Fatal;
 
 /// Number of surveys in a row without a rival that end a doubt. A single answer may be lost.
 const CALM_SURVEYS: u32 = 3;
@@ -160,18 +160,15 @@ impl Lifecycle {
 /// only have a quorum beside another one if those founders were wiped: it is the accident. A single
 /// member does not prove that, because it may be a copy that somebody has forced or restored.
 ///
-/// After older copies, either side may have gained or lost members. Only a single member that has removed
-/// none of the other side's counts as the accident: its disk is from before the cluster grew.
+/// After older copies, the members prove nothing either: a copy may have been put back on purpose, and
+/// may have served for long when leftovers of the larger cluster return.
 fn outranking(winner: &Report, loser: &Report) -> Option<Mark> {
-    let members = &winner.members().members;
     if winner.lineage.fits(&loser.lineage) {
-        let Members { members: lone, removed_ids, .. } = loser.members();
-        let has_shrunk = members.iter().any(|member| removed_ids.contains(&member.id));
-        return (members.len() > 1 && lone.len() == 1 && !has_shrunk).then_some(Mark::FoundedTwice);
+        return None;
     }
     if winner.supersedes(loser) {
         return Some(Mark::Superseded(winner.lineage.fork()));
     }
-    let is_established = !winner.is_blank_founding() && members.len() > 1;
+    let is_established = !winner.is_blank_founding() && winner.members().members.len() > 1;
     (is_established && loser.is_blank_founding()).then_some(Mark::FoundedTwice)
 }

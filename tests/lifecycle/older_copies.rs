@@ -167,19 +167,19 @@ fn with_early_copies(machines: usize, founders: usize) -> World {
 }
 
 #[test]
-fn a_copy_of_a_former_cluster_of_one_stops_for_good_and_stops_nobody() {
-    let mut world = parted(with_early_copies(3, 1), &[0]);
-    let written = world.data_mut(0).clone();
-    assert!([1, 2, 0].into_iter().all(|at| world.act(Action::Start, at)));
-    for at in [1, 2, 0] {
-        world.survey(at);
-        assert!(world.serves(1) && world.serves(2), "rule 2");
+fn the_operator_chooses_between_a_former_cluster_of_one_and_the_grown_one() {
+    for (wrong, wanted) in [(&[0][..], 1), (&[1, 2], 0)] {
+        let mut world = parted(with_early_copies(3, 1), &[0]);
+        let written = world.data_mut(wanted).clone();
+        assert!(world.all().all(|at| world.act(Action::Start, at)));
+        world.settle();
+        assert!(world.all().all(|at| !world.serves(at)), "rule 1: a side acknowledges writes");
+
+        assert!(wrong.iter().all(|at| world.act(Action::Stop, *at)));
+        world.settle();
+        assert!(world.serves(wanted), "rule 2: member {wanted} has the only quorum");
+        assert_keeps(&mut world, wanted, &written);
     }
-    // The doubt outlasts a start without the others.
-    assert!(world.act(Action::Cut, 0));
-    world.start(0);
-    assert!(world.lifecycle(0).doubt().is_some_and(|why| why.contains("before the cluster grew")));
-    assert_keeps(&mut world, 0, &written);
 }
 
 #[test]

@@ -221,7 +221,7 @@ async fn follower_keeps_its_data_although_it_knows_nobody_on_the_other_side_as_a
 }
 
 #[tokio::test]
-async fn a_copy_of_a_former_cluster_of_one_stops_and_the_later_members_serve() {
+async fn a_copy_from_before_the_cluster_grew_and_the_later_members_both_stop() {
     let mut cluster = Cluster::start(1).await;
     back_up(&mut cluster, &[1]).await;
     cluster.start_all().await;
@@ -242,8 +242,11 @@ async fn a_copy_of_a_former_cluster_of_one_stops_and_the_later_members_serve() {
     for id in 1..=3 {
         cluster.node_mut(id).spawn();
     }
-    assert_doubts(&cluster, 1, "a copy from before the cluster grew").await;
+    for id in 1..=3 {
+        assert_doubts(&cluster, id, "split by older copies").await;
+    }
     assert_eq!(cluster.http(1).get_stale("key").await.as_deref(), Some("copy"));
+    cluster.node_mut(1).stop().await;
     cluster.node_mut(2).wait_ready().await;
     assert_eq!(cluster.http(2).get("key").await.as_deref(), Some("real"));
 }
