@@ -9,6 +9,10 @@ use crate::{error::Fatal, machine, proto::Member, raftlog::DurableState};
 const REPLACE: &str = "remove it from the cluster and add it again under a new id, then start it \
     as the addition prints it, with an empty data directory";
 
+/// Way for a member in doubt to the other side.
+const CHANGE_SIDES: &str = "to let it join the other side, remove its id there if it is listed, and \
+    add it under a new id, with another directory";
+
 /// Ways to read the data of a member in doubt.
 const KEEP: &str = "keep its data directory, which may hold writes that the others lack (stale \
     reads and `snapshot save` show its state; with a password, read it over HTTP)";
@@ -99,19 +103,18 @@ pub(super) fn outranked(id: u64, mark: Mark) -> String {
     let (what, remedy) = match mark {
         Mark::FoundedTwice => (
             format!("the cluster was founded twice: member {id} began without data, beside others"),
-            "remove the file `founded-twice` of each member on this side",
+            "start each member of this side again without its file `founded-twice`",
         ),
         _ => (
             format!(
                 "member {id} is not part of the cluster that another member has made with --force-new-cluster"
             ),
-            "start this member with --force-new-cluster; if it is a cluster of one, remove its file \
-             `superseded` instead",
+            "start this member with --force-new-cluster; if it is a cluster of one, start it \
+             again without its file `superseded` instead",
         ),
     };
     format!(
-        "{what}; {KEEP}; add it to the other cluster under a new id, with another directory; or, to \
-         go on from these data, stop the other cluster and {remedy}"
+        "{what}; {KEEP}; {CHANGE_SIDES}; to go on from these data, stop the other side and {remedy}"
     )
 }
 
@@ -128,11 +131,15 @@ fn two_sides(rival: &Report, own: &Report) -> String {
 }
 
 pub(super) fn rival_with_quorum(rival: &Report, own: &Report) -> String {
+    // A force does nothing to a cluster of one, which needs none.
+    let alone = match own.members().members.len() {
+        1 => String::new(),
+        _ => format!("to go on from this member alone, {RECOVER}; "),
+    };
     format!(
         "{}, and a quorum; this member acknowledges nothing meanwhile; {KEEP}; stop all members \
-         of the side that is wrong, and the other side serves by itself if it has a quorum; to go on \
-         from this member alone, {RECOVER}; to let it join the other side, add it there under a new \
-         id, with another directory",
+         of the side that is wrong, and the other side serves by itself if it has a quorum; \
+         {alone}{CHANGE_SIDES}",
         two_sides(rival, own)
     )
 }
