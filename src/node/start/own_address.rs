@@ -20,8 +20,8 @@ use tokio::{task::spawn_blocking, time::sleep};
 use super::interfaces::main_address;
 use crate::{
     config::{
-        is_https, is_unspecified, normalize_peer_url, normalize_url, split_url, start_command,
-        url_like,
+        Purpose, is_https, is_unspecified, normalize_peer_url, normalize_url, split_url,
+        start_command, url_like,
     },
     error::Fatal,
     lifecycle::ASSIGNED_IDS,
@@ -230,6 +230,7 @@ impl Parts {
             let kept = async {
                 tokio::join!(
                     parts.announce_peer_url(&running),
+                    parts.follow_listed_url(&running),
                     parts.tell_newcomers(&running),
                     parts.follow_scheme(&running),
                     parts.store_reached_urls(&running, stored)
@@ -242,10 +243,7 @@ impl Parts {
     /// Has this member's present URL replicated, if it differs from the stored one.
     async fn announce_peer_url(&self, running: &Running) {
         let id = self.config.id;
-        let present = || {
-            let members = running.directory.applied();
-            machine::member(&members, id).map(|member| member.peer_url.clone())
-        };
+        let present = || self.url_in_list(running);
         let Some(url) = running.directory.own_url() else { return };
         // With etcd's command line, the URL came from the members, which may know more of them.
         if self.config.etcd_member.is_some() && url != self.config.peer_url() {
@@ -287,6 +285,27 @@ impl Parts {
             sleep(PAUSE).await;
         }
         self.remember_url(&url);
+    }
+
+    /// Announces each new listed URL of a member whose listeners do not depend on its URL. The former
+    /// one may lead to another cluster, of whose disk this one is a copy. A peer would then make the
+    /// two meet. [`follow_scheme`](Self::follow_scheme) decides when the scheme changes.
+    async fn follow_listed_url(&self, running: &Running) {
+        if self.config.addresses.listeners_for(Purpose::Peers).is_empty() {
+            return;
+        }
+        let directory = &running.directory;
+        let mut members = directory.subscribe();
+        let mut former = self.url_in_list(running);
+        while members.changed().await.is_ok() {
+            let Some(listed) = self.url_in_list(running) else { continue };
+            let has_changed = former.replace(listed.clone()).is_some_and(|former| former != listed);
+            let keeps_scheme =
+                directory.own_url().is_some_and(|url| is_https(&url) == is_https(&listed));
+            if has_changed && keeps_scheme {
+                directory.set_own_url(listed);
+            }
+        }
     }
 
     /// Returns the client URL that the other members give to clients. For a listener on all

@@ -68,7 +68,7 @@ impl Parts {
     }
 
     /// Returns this member's URL in the list of members. One that has just joined has no list yet.
-    fn url_in_list(&self, running: &Running) -> Option<String> {
+    pub(super) fn url_in_list(&self, running: &Running) -> Option<String> {
         let members = running.directory.applied();
         machine::member(&members, self.config.id).map(|member| member.peer_url.clone())
     }
