@@ -93,6 +93,9 @@ pub(super) struct MemberReport {
     fsync_seconds: f64,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     certificates: Vec<CertificateExpiry>,
+    /// Reason why it takes no part in its cluster.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    doubt: Option<String>,
     /// As in the member's status.
     #[serde(skip_serializing_if = "Option::is_none")]
     backup: Option<serde_json::Value>,
@@ -219,6 +222,7 @@ impl Handle {
         MemberReport {
             silent_ms: silent_ms.collect(),
             backup: status.backup.as_ref().and_then(|it| serde_json::to_value(it).ok()),
+            doubt: status.doubt.clone(),
             role: status.role.to_owned(),
             version: status.version.to_owned(),
             build: status.build.to_owned(),

@@ -106,13 +106,6 @@ impl ReplicationWatch {
     }
 }
 
-#[cfg(test)]
-impl Default for ReplicationWatch {
-    fn default() -> Self {
-        Self(watch::channel(Published::default()).1)
-    }
-}
-
 fn refusal(record: &Replication) -> Rejected {
     let reason = record.read_only_reason();
     Rejected::ReadOnly(reason.unwrap_or_else(|| "it was so a moment ago; retry".to_owned()))

@@ -27,7 +27,11 @@ use super::{
     standby::{self, SourceClock},
     start::{disk::Opened, passwords::propose_own_hashes},
     waiters::Waiters,
-    watch::{control::WatchStreams, feed::WatchFeed, pump::ticks_of},
+    watch::{
+        control::{WatchStreams, check_current},
+        feed::WatchFeed,
+        pump::ticks_of,
+    },
 };
 use crate::{
     config::HEARTBEAT_TICKS,
@@ -64,7 +68,7 @@ impl Parts {
         let (alarms, corruption_mark) = CorruptionMark::new(self.config.id, machine.alarms());
         let (published, replication) = ReplicationWatch::new(&machine, &leases);
         let (watch_feed, watching) =
-            self.watching(&machine, &databases, &corruption_mark, &replication)?;
+            self.watching(&machine, &databases, &corruption_mark, &replication, &inbox)?;
         let waiters = Waiters::new(self.config.id, nonce, self.config.shares().answers / 2);
         let check = self.check_wiring(&databases);
         let apply_thread = ApplyThread {
@@ -285,6 +289,7 @@ impl Parts {
         databases: &Arc<RwLock<Databases>>,
         corruption_mark: &CorruptionMark,
         replication: &ReplicationWatch,
+        inbox: &Inbox,
     ) -> Result<(WatchFeed, WatchStreams), Fatal> {
         let shares = self.config.shares();
         let feed = WatchFeed::new(machine.revision(), machine.view().compacted()?);
@@ -301,12 +306,14 @@ impl Parts {
             ..WatchOptions::default()
         };
         let (metrics, cancel) = (self.metrics.clone(), self.handle.shared.closing.token());
+        let replication = replication.clone();
+        let inbox = inbox.clone();
         let (watching, pump) = WatchStreams::new(
             options,
             feed.clone(),
             view,
             corruption_mark.clone(),
-            replication.clone(),
+            Box::new(move || check_current(&replication, &inbox).is_err()),
             metrics,
             cancel,
         );

@@ -16,7 +16,7 @@ use tokio::{runtime, signal::ctrl_c};
 
 use super::{
     Progress, Report, Source, contents,
-    source::{Download, Origin},
+    source::{Download, Origin, Senders},
 };
 use crate::{
     config::check_path,
@@ -45,9 +45,13 @@ impl Save {
     /// Fails if the file exists or cannot be written, if the member cannot be reached or does not
     /// create a snapshot, or if the received data are damaged.
     pub fn run(self) -> Result<Report, Fatal> {
+        self.run_from(Senders::Any)
+    }
+
+    pub(super) fn run_from(self, senders: Senders) -> Result<Report, Fatal> {
         let client = self.source.client()?;
         if self.is_for_output() {
-            let (origin, len) = receive_into(&client, &output()?, "standard output")?;
+            let (origin, len) = receive_into(&client, senders, &output()?, "standard output")?;
             let size = HumanBytes(len);
             let text = format!("saved {size} {origin} to standard output; the checksum is right");
             return Ok(origin.added_to(Report { text, json: json!({"file": "-", "bytes": len}) }));
@@ -55,7 +59,7 @@ impl Save {
         check_path("the file", &self.file)?;
         let part = self.part()?;
         let (origin, _) =
-            receive_into(&client, part.as_file(), &part.path().display().to_string())?;
+            receive_into(&client, senders, part.as_file(), &part.path().display().to_string())?;
         self.finish(part, &origin)
     }
 
@@ -142,7 +146,12 @@ fn output() -> Result<File, Fatal> {
 
 /// Receives a snapshot into an open file and returns its origin and length. `name` stands for the
 /// file in error messages.
-fn receive_into(client: &Client, file: &File, name: &str) -> Result<(Origin, u64), Fatal> {
+fn receive_into(
+    client: &Client,
+    senders: Senders,
+    file: &File,
+    name: &str,
+) -> Result<(Origin, u64), Fatal> {
     // Needs a second thread: a slow pipe may block this one while the other answers the member's
     // keep-alive pings.
     let runtime = runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
@@ -151,15 +160,20 @@ fn receive_into(client: &Client, file: &File, name: &str) -> Result<(Origin, u64
     })?;
     runtime.block_on(async {
         tokio::select! {
-            received = receive(client, file, name) => received,
+            received = receive(client, senders, file, name) => received,
             _ = ctrl_c() => Err(Fatal::new("interrupted", "nothing was saved; save again")),
         }
     })
 }
 
 /// Receives a snapshot into a file and verifies its checksum.
-async fn receive(client: &Client, file: &File, name: &str) -> Result<(Origin, u64), Fatal> {
-    let Download { origin, first, mut rest } = Download::start(client).await?;
+async fn receive(
+    client: &Client,
+    senders: Senders,
+    file: &File,
+    name: &str,
+) -> Result<(Origin, u64), Fatal> {
+    let Download { origin, first, mut rest } = Download::start(client, senders).await?;
     let member = &origin.endpoint;
     let mut output = SnapshotWriter::new(file);
     let lost = |cause: &dyn std::fmt::Display| {

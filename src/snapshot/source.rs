@@ -39,16 +39,30 @@ fn with_default_port(url: &str) -> String {
     full.as_deref().and_then(|full| full.strip_prefix(implied)).unwrap_or(url).to_owned()
 }
 
+/// Members that may send a snapshot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Senders {
+    /// Also a member in doubt, whose data an operator wants to rescue.
+    Any,
+    /// No member in doubt: its history must not take the place of good back-ups.
+    Undoubted,
+}
+
 /// Member that has sent a snapshot.
 pub(super) struct Origin {
     pub endpoint: String,
     cluster_id: u64,
+    doubt: Option<String>,
 }
 
 impl Origin {
     /// Adds the member and its cluster to the object of a report.
     pub fn added_to(&self, mut report: Report) -> Report {
         report.json["endpoint"] = self.endpoint.as_str().into();
+        if let Some(doubt) = &self.doubt {
+            report.text += "\nthe member is in doubt, so its cluster may have other data";
+            report.json["doubt"] = doubt.as_str().into();
+        }
         report.with_cluster_id(self.cluster_id)
     }
 }
@@ -68,14 +82,20 @@ pub(super) struct Download {
 
 impl Download {
     /// Asks the members in turn until one sends a snapshot. Those without a leader come last,
-    /// because they may lack acknowledged writes.
-    pub async fn start(client: &Client) -> Result<Self, Fatal> {
+    /// because they may lack acknowledged writes, and among them those in doubt.
+    pub async fn start(client: &Client, senders: Senders) -> Result<Self, Fatal> {
         let mut failures = Vec::new();
         let mut leaderless = Vec::new();
         for mut member in client.each() {
             member.repeats = false;
             let status = member.call(Mode::Local, "Maintenance/Status", StatusRequest::default());
             let started = match status.await {
+                Ok(status) if senders == Senders::Undoubted && doubt(&status).is_some() => {
+                    Err(Error::failed(
+                        format!("the member at {} is in doubt", member.endpoint()),
+                        "see `metastore status`; to save its data anyway, name a file instead of --dir",
+                    ))
+                }
                 Ok(status @ StatusResponse { leader: 0, .. }) => {
                     leaderless.push((member, status));
                     continue;
@@ -88,6 +108,7 @@ impl Download {
                 Err(error) => failures.push(explained(&member, error)),
             }
         }
+        leaderless.sort_by_key(|(_, status)| doubt(status).is_some());
         for (mut member, status) in leaderless {
             match Self::request(&mut member, status).await {
                 Ok(download) => return Ok(download),
@@ -103,9 +124,16 @@ impl Download {
         let request = || futures_util::stream::iter([SnapshotRequest::default()]);
         let (first, rest) = member.stream(Mode::Patient, "Maintenance/Snapshot", request).await?;
         let cluster_id = status.header.map_or(0, |header| header.cluster_id);
-        let origin = Origin { endpoint: member.endpoint().to_string(), cluster_id };
+        let doubt = doubt(&status).cloned();
+        let origin = Origin { endpoint: member.endpoint().to_string(), cluster_id, doubt };
         Ok(Self { origin, first, rest })
     }
+}
+
+/// Returns why a member is in doubt. The other errors in a status are etcd's: no leader, and alarms.
+fn doubt(status: &StatusResponse) -> Option<&String> {
+    let is_etcds = |error: &str| error.starts_with("etcdserver:") || error.contains("alarm:");
+    status.errors.iter().find(|error| !is_etcds(error))
 }
 
 /// Makes an error name its member, and a remedy that suits a back-up.

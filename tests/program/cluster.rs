@@ -5,6 +5,7 @@
 mod addresses;
 mod corruption;
 mod deletions;
+mod doubt;
 mod durability;
 mod faults;
 mod founding;

@@ -110,6 +110,11 @@ async fn status(client: &mut Client, out: &mut Output) -> Result<()> {
         let remedy = "remove its cause, then run `metastore alarm disarm`";
         return Err(Error::failed("an alarm is raised", remedy));
     }
+    // A read could succeed at another endpoint, which belongs to the other side.
+    if !is_led && rows.iter().any(|row| row["doubt"].is_string()) {
+        let remedy = "follow its advice; another endpoint may show members that serve";
+        return Err(Error::failed("a member is in doubt, and none of these leads", remedy));
+    }
     let patience = if is_led { client.timeout } else { PROBE };
     // Members that answer may still be cut off from each other, so a read decides.
     if !matches!(timeout(patience, serves(&mut client.fork())).await, Ok(Ok(()))) {
@@ -140,8 +145,12 @@ pub fn add_readable_cells(row: &mut Value) {
     row["expires"] = certificates(row).filter_map(seconds_left).min().map(time_left).into();
 }
 
-/// Returns since when a member is silent, the likely cause and the remedy, if the server names them.
+/// Returns why a member is in doubt or since when it is silent, with the likely cause and the remedy,
+/// if the server names them.
 pub fn absence(row: &Value) -> Option<String> {
+    if let Some(doubt) = row["doubt"].as_str() {
+        return Some(format!("member {} is in doubt: {doubt}", row["id"].as_str()?));
+    }
     let [id, cause, remedy] = ["id", "cause", "remedy"].map(|field| row[field].as_str());
     let since = row["silent_s"].as_u64().map(|seconds| format!(" for {}", uptime(seconds)));
     Some(format!("member {} is silent{}: {}; {}", id?, since.unwrap_or_default(), cause?, remedy?))
@@ -168,8 +177,8 @@ async fn reported(client: &mut Client, members: &[Member]) -> Option<Vec<Value>>
         if row["role"] == "leader" && has_successor {
             row["role"] = "deposed".into();
         }
-        for field in ["silent_s", "cause", "remedy"].into_iter().filter(|it| !member[it].is_null())
-        {
+        let optional = ["silent_s", "cause", "remedy", "doubt"];
+        for field in optional.into_iter().filter(|it| !member[it].is_null()) {
             row[field] = member[field].clone();
         }
         Some(row)

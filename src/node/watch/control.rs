@@ -35,6 +35,7 @@ use crate::{
         read_only::ReplicationWatch,
     },
     storage::Engine,
+    transport::Inbox,
     watch::{Hub, Notice, Options, Spec},
 };
 
@@ -91,7 +92,7 @@ impl WatchStreams {
         feed: WatchFeed,
         view: Arc<dyn Fn() -> View<E> + Send + Sync>,
         corruption_mark: CorruptionMark,
-        replication: ReplicationWatch,
+        is_outdated: Box<dyn Fn() -> bool + Send + Sync>,
         metrics: Metrics,
         cancel: CancellationToken,
     ) -> (Self, WatchPump<E>) {
@@ -108,7 +109,7 @@ impl WatchStreams {
             pages: JoinSet::new(),
             retention: None,
             corruption_mark,
-            replication,
+            is_outdated,
             metrics,
             cancel,
         };
@@ -194,6 +195,16 @@ pub struct WatchNotices {
     taken_bytes: usize,
 }
 
+/// Fails if writes go on elsewhere, so that a watch here would stay silent for ever. The history of a
+/// member in doubt may also be one that nobody else has.
+pub(in crate::node) fn check_current(
+    replication: &ReplicationWatch,
+    inbox: &Inbox,
+) -> Result<(), Rejected> {
+    replication.check_current()?;
+    inbox.suspension().map_or(Ok(()), |doubt| Err(Rejected::NotApplied(doubt)))
+}
+
 impl Handle {
     /// Opens a stream for any number of watches. It ends when either half is dropped.
     ///
@@ -211,12 +222,13 @@ impl Handle {
     /// Checks that this member has data whose changes are worth watching.
     ///
     /// # Errors
-    /// When it must not serve, is a standby without a copy, or a standby has taken over from it.
+    /// When it must not serve, is in doubt, is a standby without a copy, or a standby has taken over
+    /// from it.
     pub fn check_watchable(&self) -> Result<(), Rejected> {
         self.check_sound()?;
         let Ok(running) = self.joined() else { return Ok(()) };
         self.check_copied(&running)?;
-        running.replication.check_current()
+        check_current(&running.replication, &running.inbox)
     }
 }
 

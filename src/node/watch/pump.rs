@@ -21,7 +21,7 @@ use crate::{
     error::Fatal,
     machine::View,
     metrics::Metrics,
-    node::{corruption::CorruptionMark, read_only::ReplicationWatch},
+    node::corruption::CorruptionMark,
     storage::Engine,
     watch::{Effect, EventsPage, Hub, Input, Notice, PageRequest, Retention},
 };
@@ -60,8 +60,8 @@ pub(in crate::node) struct WatchPump<E> {
     pub retention: Option<Retention>,
     /// While the CORRUPT alarm names this member, all streams end.
     pub corruption_mark: CorruptionMark,
-    /// They also end, with the next tick, once a standby has taken over.
-    pub replication: ReplicationWatch,
+    /// Returns whether writes go on elsewhere. The streams then end with the next tick.
+    pub is_outdated: Box<dyn Fn() -> bool + Send + Sync>,
     pub metrics: Metrics,
     pub cancel: CancellationToken,
 }
@@ -91,7 +91,7 @@ impl<E: Engine> WatchPump<E> {
         let mut requests = Vec::new();
         loop {
             let is_marked_corrupt = self.corruption_mark.is_marked_corrupt();
-            if is_marked_corrupt || self.replication.check_current().is_err() {
+            if is_marked_corrupt || (self.is_outdated)() {
                 self.outlets.clear();
             }
             let (mut input, mut tick_delay) = (None, None);

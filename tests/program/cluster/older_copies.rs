@@ -14,7 +14,7 @@ use crate::cluster::{
 const LIMIT: Duration = Duration::from_secs(15);
 
 /// Stops these members and copies their data directories.
-async fn back_up(cluster: &mut Cluster, ids: &[u64]) {
+pub async fn back_up(cluster: &mut Cluster, ids: &[u64]) {
     for id in ids {
         cluster.node_mut(*id).stop().await;
         copy_dir(&cluster.node(*id).data(), &cluster.dir().join(format!("backup-{id}")));
@@ -22,12 +22,12 @@ async fn back_up(cluster: &mut Cluster, ids: &[u64]) {
 }
 
 /// Replaces the data of a stopped member by its copy.
-fn put_back(cluster: &mut Cluster, id: u64) {
+pub fn put_back(cluster: &mut Cluster, id: u64) {
     cluster.node_mut(id).wipe();
     copy_dir(&cluster.dir().join(format!("backup-{id}")), &cluster.node(id).data());
 }
 
-async fn assert_doubts(cluster: &Cluster, id: u64, cause: &str) {
+pub async fn assert_doubts(cluster: &Cluster, id: u64, cause: &str) {
     let doubt = eventually("a doubt", async || {
         let status = cluster.http(id).try_status().await.filter(|it| it["role"] != "forming")?;
         status["doubt"].as_str().map(str::to_owned)

@@ -188,13 +188,15 @@ const STATE_NOTES = {
 function memberCard(member) {
   const { state, client_url: url } = member;
   const name = member.name || `Member ${member.id}`;
-  const role = state === "up" ? member.role : state;
+  const part = member.doubt ? "in doubt" : member.role;
+  const role = state === "up" ? part : state;
   const tone = { leader: "accent", follower: "good", unreachable: "bad" }[role] ?? "warn";
   const alarms = member.alarms.map((alarm) => el("span.badge.bad", alarm));
   const card = el(
     `article.card.${state}`,
     el("div.bar", el("h3.grow", name), alarms, el(`span.badge.${tone}`, role)),
     el("p", /^https?:\/\//.test(url) ? link(`${url}/-/ui`, url) : url || member.peer_url),
+    member.doubt ? el("p", member.doubt) : [],
     { up: memberFacts, unreachable: absence }[state]?.(member) ?? el("p.muted", STATE_NOTES[state]),
   );
   return set(card, { ariaLabel: name });

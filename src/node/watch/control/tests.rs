@@ -63,7 +63,7 @@ impl Site {
             feed.clone(),
             Arc::new(move || present.lock().clone()),
             corruption_mark,
-            ReplicationWatch::default(),
+            Box::new(|| false),
             Metrics::new(),
             cancel.clone(),
         );
