@@ -186,6 +186,22 @@ async fn wrong_peer_urls_of_all_members_survive_a_restart_and_can_be_taken_back(
 }
 
 #[tokio::test]
+async fn a_member_with_a_wrong_listed_url_still_tells_its_peers_where_it_listens() {
+    let site = Site::new();
+    let flags = [&site.cluster(2), LENIENT];
+    let first = site.start(0, &flags);
+    let _second = site.serve(1, &flags).await;
+    let id = site.members(0).await[1]["ID"].clone();
+    site.call(0, "cluster/member/update", json!({"ID": id, "peerURLs": [site.peer_url(3)]})).await;
+    site.endpoint(1).put("key", "mistyped").await;
+    first.terminate().await;
+    fs::remove_file(site.place.path("m0.etcd/member/metastore/reached-urls")).expect("the hints");
+    let _first = site.start(0, &flags);
+    site.logged(0, "listening for members").await;
+    site.endpoint(1).put("key", "found").await;
+}
+
+#[tokio::test]
 async fn a_new_member_reaches_members_whose_listed_urls_are_wrong() {
     let site = Site::new();
     let flags = [&site.cluster(2), LENIENT];
