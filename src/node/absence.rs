@@ -31,6 +31,10 @@ impl Absence {
             _ if error.is_stranger() => {
                 ("its version is too far from this member's", "upgrade the older of the two")
             }
+            CallError::Refused { .. } if says(&["doubts its data"]) => (
+                "it is in doubt",
+                "keep its data directory; its log, or `metastore status` at its own URL, says what to do",
+            ),
             CallError::Refused { .. } => (
                 "it is starting, has lost its data, or belongs to another cluster",
                 "read its log; if its data are gone, run `metastore member replace`",

@@ -135,8 +135,18 @@ impl Etcd {
     fn watch_stream(&self) -> Result<(WatchControl, WatchNotices, Reservation), Status> {
         let place = self.requester.client().reserve(Resource::WatchStreams, 1)?;
         let opened = self.handle().watch();
-        let (control, notices) = opened.map_err(|rejected| self.rejected(rejected))?;
+        let (control, notices) = opened.map_err(|rejected| self.unwatchable(rejected))?;
         Ok((control, notices, place))
+    }
+
+    /// Returns the error of a member that serves no watches.
+    fn unwatchable(&self, rejected: Rejected) -> Status {
+        // A member in doubt has no leader, but clients treat that error as final. After this one
+        // they resume their watches, and so keep their places in the line for a lock.
+        match self.handle().is_in_doubt() {
+            true => Status::unavailable("etcdserver: member is in doubt"),
+            false => self.rejected(rejected),
+        }
     }
 
     fn lapsed(&self, lapse: Lapse) -> Status {

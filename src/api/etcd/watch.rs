@@ -202,7 +202,7 @@ impl WatchSession {
         }
         match self.etcd.handle().check_watchable() {
             Ok(()) => Error::TooManyRequests.into(),
-            Err(rejected) => self.etcd.rejected(rejected),
+            Err(rejected) => self.etcd.unwatchable(rejected),
         }
     }
 

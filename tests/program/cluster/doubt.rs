@@ -2,8 +2,10 @@
 
 use std::fs;
 
+use etcd_client::Client;
 use reqwest::Method;
 use tokio::time::timeout;
+use tonic::Code;
 
 use crate::cluster::{
     older_copies::{assert_doubts, back_up, put_back},
@@ -37,10 +39,17 @@ async fn watches_end_and_are_refused() {
     let url = format!("{}/key?watch", cluster.http(2).url());
     let watch = reqwest::Client::new().get(url).send().await.expect("an answer");
     assert_eq!(watch.status(), 200);
+    let mut client = Client::connect([cluster.http(2).url()], None).await.expect("a client");
+    let mut stream = client.watch("key", None).await.expect("a stream");
+    assert!(stream.message().await.expect("an answer").is_some_and(|first| first.created()));
     start_copy(&mut cluster).await;
 
     let lines = timeout(DEADLINE, watch.text()).await.expect("the watch ends").expect("its lines");
     assert!(lines.contains("split by older copies"), "{lines}");
+    // Go's client would give up after "no leader".
+    let end = timeout(DEADLINE, stream.message()).await.expect("the stream ends");
+    let Err(etcd_client::Error::GRpcStatus(end)) = end else { panic!("{end:?}") };
+    assert_eq!((end.code(), end.message()), (Code::Unavailable, "etcdserver: member is in doubt"));
     let replay = cluster.http(1).request(Method::GET, "/key?watch&revision=1", "").await;
     assert_eq!(replay.expect("an answer").status, 503);
 }
@@ -55,6 +64,10 @@ async fn status_names_the_doubt_and_fails() {
     assert!(notes.contains("member 1 is in doubt: the cluster was split"), "{notes}");
     assert!(!notes.contains("start the members that are down"), "{notes}");
     assert!(!notes.contains("--force-new-cluster"), "it does nothing to a cluster of one: {notes}");
+
+    let status = metastore(&["status", "--endpoints", cluster.http(2).url()]);
+    let notes = String::from_utf8_lossy(&status.stderr);
+    assert!(notes.contains("it is in doubt") && !notes.contains("member replace"), "{notes}");
 }
 
 #[tokio::test]
