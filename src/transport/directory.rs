@@ -226,8 +226,8 @@ impl Directory {
         }
     }
 
-    /// Sets the URL that this member announces to its peers: the one at which it listens. That need
-    /// not be its listed URL.
+    /// Sets the URL that this member announces to its peers: the one at which it listens. A change
+    /// of its listed URL has no effect on that: a peer that has missed a move may learn no other.
     pub fn set_own_url(&self, url: String) {
         self.shared.sources.lock().address(self.shared.identity.member_id).claimed = Some(url);
     }

@@ -15,13 +15,13 @@
 
 use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
 
-use tokio::{net::UdpSocket, task::spawn_blocking, time::sleep};
+use tokio::{task::spawn_blocking, time::sleep};
 
 use super::interfaces::main_address;
 use crate::{
     config::{
-        ListenAddress, Purpose, is_https, is_unspecified, normalize_peer_url, normalize_url,
-        split_url, start_command, url_like,
+        is_https, is_unspecified, normalize_peer_url, normalize_url, split_url, start_command,
+        url_like,
     },
     error::Fatal,
     lifecycle::ASSIGNED_IDS,
@@ -230,7 +230,6 @@ impl Parts {
             let kept = async {
                 tokio::join!(
                     parts.announce_peer_url(&running),
-                    parts.follow_listed_url(&running),
                     parts.tell_newcomers(&running),
                     parts.follow_scheme(&running),
                     parts.store_reached_urls(&running, stored)
@@ -285,42 +284,6 @@ impl Parts {
             sleep(PAUSE).await;
         }
         self.remember_url(&url);
-    }
-
-    /// Announces the listed URL once it leads to this member's listeners, if the announced one does
-    /// not. That one may belong to another cluster, of whose disk this one is a copy, and a peer that
-    /// called there would make the two rivals. A URL that works is never given up: it may be the only
-    /// one that a returning peer learns. [`follow_scheme`](Self::follow_scheme) changes the scheme.
-    async fn follow_listed_url(&self, running: &Running) {
-        let directory = &running.directory;
-        let mut members = directory.subscribe();
-        while members.changed().await.is_ok() {
-            if let Some((listed, announced)) = self.url_in_list(running).zip(directory.own_url())
-                && listed != announced
-                && is_https(&listed) == is_https(&announced)
-                && self.has_listener_at(&listed).await
-                && !self.has_listener_at(&announced).await
-            {
-                directory.set_own_url(listed);
-            }
-        }
-    }
-
-    /// Returns whether a URL leads to one of the peer listeners that the flags name.
-    async fn has_listener_at(&self, url: &str) -> bool {
-        let listeners = self.config.addresses.listeners_for(Purpose::Peers);
-        let (host, port) = split_url(url);
-        for listener in listeners {
-            if let ListenAddress::Tcp(own_host, own_port) = &listener.address
-                && port == Some(*own_port)
-                // Only an address of this machine can be bound.
-                && let Ok(bound) = UdpSocket::bind((host, 0)).await.and_then(|it| it.local_addr())
-                && (is_unspecified(own_host) || own_host == host || own_host.parse() == Ok(bound.ip()))
-            {
-                return true;
-            }
-        }
-        false
     }
 
     /// Returns the client URL that the other members give to clients. For a listener on all

@@ -11,18 +11,8 @@ use metastore::{
 use raft::eraftpb::{Entry, EntryType};
 use reqwest::Method;
 use serde_json::json;
-use tokio::{
-    io::{AsyncBufReadExt as _, BufReader},
-    net::TcpListener,
-    time::timeout,
-};
 
-use crate::etcd_command_line::{
-    Running,
-    files::installed,
-    process::{DEADLINE, eventually},
-    site::Site,
-};
+use crate::etcd_command_line::{Running, files::installed, process::eventually, site::Site};
 
 const FORCE: &str = "--force-new-cluster";
 const EXISTING: &str = "--initial-cluster-state=existing";
@@ -196,31 +186,6 @@ async fn a_cluster_of_one_in_doubt_can_be_read_with_a_password() {
     let listed = list("word").await.text().await.expect("a list");
     assert!(listed.contains(r#""value":"only copy""#), "{listed}");
     assert_eq!(list("wrong").await.status(), 401);
-}
-
-#[tokio::test]
-async fn a_copy_with_a_new_url_leads_no_joining_member_to_the_original() {
-    let site = Site::new();
-    drop(site.serve(0, &[]).await);
-    let _copy = site.serve(1, &["--data-dir=m0.etcd"]).await;
-    let id = site.members(1).await[0]["ID"].clone();
-    site.call(1, "cluster/member/update", json!({"ID": id, "peerURLs": [site.peer_url(1)]})).await;
-
-    let joiner = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-    let url = format!("http://{}", joiner.local_addr().expect("bound"));
-    site.call(1, "cluster/member/add", json!({"peerURLs": [url]})).await;
-    let announced = eventually("a call that names its sender's URL", async || {
-        let (call, _) = timeout(DEADLINE, joiner.accept()).await.ok()?.ok()?;
-        let mut head = BufReader::new(call).lines();
-        while let Some(line) = head.next_line().await.ok()?.filter(|line| !line.is_empty()) {
-            if let Some(url) = line.strip_prefix("x-metastore-url: ") {
-                return Some(url.to_owned());
-            }
-        }
-        None
-    })
-    .await;
-    assert_eq!(announced, site.peer_url(1));
 }
 
 #[tokio::test]
