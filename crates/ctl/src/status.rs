@@ -93,7 +93,7 @@ pub async fn of_member(client: &Client, member: &Member) -> Option<(Client, Stat
 
 async fn status(client: &mut Client, out: &mut Output) -> Result<()> {
     let mut rows = rows(client).await?;
-    let is_led = rows.iter().any(|row| row["role"] == "leader");
+    let is_led = rows.iter().any(|row| row["role"] == "leader" && row["doubt"].is_null());
     let has_alarm = rows.iter().any(|row| !row["alarms"][0].is_null());
     let up = format!(
         "{} of {} members answer",
