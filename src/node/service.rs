@@ -12,7 +12,6 @@ use super::{
     start::driver::Driver,
 };
 use crate::{
-    error::Rejected,
     lifecycle::{Event, Lifecycle, Lineage},
     machine,
     metrics::Metrics,
@@ -161,15 +160,9 @@ impl Service {
         let op = Op::BindIncarnation(BindIncarnation { id, incarnation });
         match self.handle.submit(op).await.map(|outcome| outcome.result) {
             Ok(Some(outcome::Result::Member(_))) => Ok((*self.handle.members()).clone()),
-            Ok(Some(outcome::Result::MemberNotFound(_))) if members.removed_ids.contains(&id) => {
-                Err(Refusal::Removed)
-            }
             Ok(Some(outcome::Result::MemberNotFound(_))) => Err(Refusal::UnknownMember),
             Ok(Some(outcome::Result::Conflict(_))) => Err(Refusal::Bound),
-            Ok(_) | Err(Rejected::NotApplied(_) | Rejected::Overloaded(_)) => {
-                Err(Refusal::Unavailable)
-            }
-            Err(_) => Err(Refusal::Unavailable),
+            _ => Err(Refusal::Unavailable),
         }
     }
 }
