@@ -13,6 +13,7 @@ mod healing;
 mod identity;
 mod leadership;
 mod load;
+mod locks;
 mod membership;
 mod older_copies;
 mod quota;

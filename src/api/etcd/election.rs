@@ -47,8 +47,8 @@ impl Election for Etcd {
         let etcd = self.for_request(&request);
         let CampaignRequest { name, lease, value } = request.into_inner();
         let expired = Error::LeaseNotFound.text();
-        let campaign = etcd.first_in_line(name.clone(), lease, value.clone(), expired).await;
-        let (place, mut header) = campaign.map_err(|status| match status.message() {
+        let campaign = etcd.first_in_line(name.clone(), lease, Some(value), expired).await;
+        let (place, header) = campaign.map_err(|status| match status.message() {
             gone if gone == expired => Error::LeaseNotFound.into(),
             _ => status,
         })?;
@@ -58,11 +58,6 @@ impl Election for Etcd {
             rev: super::to_wire(place.revision),
             lease: place.lease,
         };
-        // A client that was already a candidate now gets its new value.
-        if place.found.is_some_and(|found| found != value) {
-            let shown = etcd.show(leader.clone(), value).await.map_err(line::of_own_client)?;
-            header = shown.header.unwrap_or(header);
-        }
         Ok(Response::new(CampaignResponse { header: Some(header), leader: Some(leader) }))
     }
 
@@ -120,8 +115,8 @@ impl Election for Etcd {
         let leader = request.into_inner().leader.ok_or_else(|| Status::unknown(MISSING_LEADER))?;
         // Resigning is idempotent: a client that no longer leads gets no error.
         let revision = u64::try_from(leader.rev).unwrap_or_default();
-        let deleted = etcd.delete_if_created(&leader.key, revision).await;
-        let (_, header) = deleted.map_err(line::of_own_client)?;
+        let deleted = etcd.delete_if(created_at(&leader.key, revision)).await;
+        let header = deleted.map_err(line::of_own_client)?;
         Ok(Response::new(ResignResponse { header: Some(header) }))
     }
 }

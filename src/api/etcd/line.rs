@@ -1,6 +1,10 @@
 //! Queues of clients that wait for a lock or an election. The client with the oldest key below a
 //! name holds the lock or leads. A place in the queue is a key that is attached to the client's
 //! lease.
+//!
+//! A call that fails deletes the key that it has created, and that may take long. Its client may
+//! have repeated the call by then, at any member, and hold the lock by that very key. So a repeated
+//! call writes the key before it reports success, and the deletion spares a key that was written.
 
 use bytes::Bytes;
 use slog::debug;
@@ -47,8 +51,8 @@ pub(super) struct QueueEntry {
     pub(super) lease: i64,
     /// Create revision of the key, which determines the order of the queue.
     pub(super) revision: u64,
-    /// Value of the key if the lease already had this place; `None` when the place is new.
-    pub(super) found: Option<Bytes>,
+    /// The key as it was, if the lease already had this place; `None` when the place is new.
+    pub(super) found: Option<KeyValue>,
 }
 
 /// Resource that a call has taken, and releases when it fails.
@@ -114,6 +118,16 @@ pub(super) fn created_at(key: &Bytes, revision: u64) -> Compare {
     }
 }
 
+/// Returns a comparison that holds if the key of a place was not written since its creation. Revisions
+/// are unique, so it fails for a later creation too.
+fn untouched(place: &QueueEntry) -> Compare {
+    Compare {
+        target: CompareTarget::Mod.into(),
+        target_union: Some(TargetUnion::ModRevision(super::to_wire(place.revision))),
+        ..created_at(&place.key, place.revision)
+    }
+}
+
 pub(super) fn operation(request: Request) -> RequestOp {
     RequestOp { request: Some(request) }
 }
@@ -161,13 +175,46 @@ impl Etcd {
             let kv =
                 range.kvs.pop().ok_or_else(|| status::unexpected(&"a key that is not there"))?;
             place.revision = u64::try_from(kv.create_revision).unwrap_or_default();
-            place.found = Some(kv.value);
+            place.found = Some(kv);
         }
         Ok(place)
     }
 
-    /// Waits until this place is the first.
-    pub(super) async fn wait(&self, place: &QueueEntry) -> Result<Waited, Status> {
+    /// Waits until this place is the first, and no earlier call can delete it any more. A `value`
+    /// replaces that of an earlier call.
+    pub(super) async fn wait(
+        &self,
+        place: &QueueEntry,
+        value: Option<Bytes>,
+    ) -> Result<Waited, Status> {
+        let mut waited = self.until_first(place).await;
+        // The place could not be given up during a doubt anyway.
+        while waited.is_err() && self.handle().is_in_doubt() && self.outlasts_doubt().await {
+            waited = self.until_first(place).await;
+        }
+        let waited = waited?;
+        let Some(found) = place.found.as_ref().filter(|_| waited != Waited::Gone) else {
+            return Ok(waited);
+        };
+        let new_value = value.filter(|value| *value != found.value);
+        if found.version > 1 && new_value.is_none() {
+            return Ok(waited);
+        }
+        let put = PutRequest {
+            key: place.key.clone(),
+            lease: place.lease,
+            ignore_value: new_value.is_none(),
+            value: new_value.unwrap_or_default(),
+            ..PutRequest::default()
+        };
+        let compare = vec![created_at(&place.key, place.revision)];
+        let success = vec![operation(Request::RequestPut(put))];
+        let (answer, revision) =
+            self.write(TxnRequest { compare, success, failure: Vec::new() }).await?;
+        Ok(if answer.succeeded { Waited::First(revision) } else { Waited::Gone })
+    }
+
+    async fn until_first(&self, place: &QueueEntry) -> Result<Waited, Status> {
         loop {
             let view = self.read().await?;
             // The revision is read first, so that the watch covers all changes after it.
@@ -190,10 +237,7 @@ impl Etcd {
             // The user may have lost its rights while the call waited. Its place must not outlive it.
             let etcd = self.acting_for(self.requester.for_cleanup(self.handle()));
             let left = match taken {
-                // Deletes only this creation of the key, which may have been created again since.
-                Taken::QueueEntry(place) => {
-                    etcd.delete_if_created(&place.key, place.revision).await.map(drop)
-                }
+                Taken::QueueEntry(place) => etcd.delete_if(untouched(place)).await.map(drop),
                 Taken::Lease(id) => {
                     etcd.submit(Op::RevokeLease(RevokeLease { id })).await.map(drop)
                 }
@@ -209,20 +253,17 @@ impl Etcd {
         }
     }
 
-    /// Deletes a key if it was created at this revision. Returns whether it was.
-    pub(super) async fn delete_if_created(
-        &self,
-        key: &Bytes,
-        revision: u64,
-    ) -> Result<(bool, ResponseHeader), Status> {
-        let delete = DeleteRangeRequest { key: key.clone(), ..DeleteRangeRequest::default() };
+    /// Deletes the key of a comparison, if that holds.
+    pub(super) async fn delete_if(&self, condition: Compare) -> Result<ResponseHeader, Status> {
+        let delete =
+            DeleteRangeRequest { key: condition.key.clone(), ..DeleteRangeRequest::default() };
         let request = TxnRequest {
-            compare: vec![created_at(key, revision)],
+            compare: vec![condition],
             success: vec![operation(Request::RequestDeleteRange(delete))],
             failure: Vec::new(),
         };
-        let (answer, revision) = self.write(request).await?;
-        Ok((answer.succeeded, self.header(revision)))
+        let (_, revision) = self.write(request).await?;
+        Ok(self.header(revision))
     }
 
     /// Submits a transaction. Also returns the store's revision after it.
@@ -247,6 +288,19 @@ impl Etcd {
         let answer = self.ruled(answer)?;
         let revision = answer.header.map_or(0, |header| header.revision);
         Ok((answer.kvs.into_iter().next(), u64::try_from(revision).unwrap_or_default()))
+    }
+
+    /// Waits until a member in doubt has a leader again. Returns `false` if the node stops first.
+    async fn outlasts_doubt(&self) -> bool {
+        let handle = self.handle();
+        // Raft learns of the doubt a moment later, and only then forgets its leader.
+        while handle.until_led(true).await {
+            if !handle.is_in_doubt() {
+                return true;
+            }
+            tokio::time::sleep(handle.election_timeout()).await;
+        }
+        false
     }
 
     fn has(&self, view: &View<RocksEngine>, place: &QueueEntry) -> Result<bool, Status> {

@@ -25,7 +25,7 @@ impl Lock for Etcd {
     async fn lock(&self, request: Request<LockRequest>) -> Result<Response<LockResponse>, Status> {
         let etcd = self.for_request(&request);
         let LockRequest { name, lease } = request.into_inner();
-        let (place, header) = etcd.first_in_line(name, lease, Bytes::new(), EXPIRED).await?;
+        let (place, header) = etcd.first_in_line(name, lease, None, EXPIRED).await?;
         Ok(Response::new(LockResponse { header: Some(header), key: place.key }))
     }
 
@@ -49,7 +49,7 @@ impl Lock for Etcd {
 
 impl Etcd {
     /// Waits until the caller is first in the queue. Returns `expired` as the error if its lease
-    /// ends before that.
+    /// ends before that. Only a campaign has a `value`.
     ///
     /// A caller that disconnects leaves no place behind. A task of its own does the work, because a
     /// write in progress cannot be cancelled. The task holds its permit until it has cleaned up,
@@ -58,7 +58,7 @@ impl Etcd {
         &self,
         name: Bytes,
         lease: i64,
-        value: Bytes,
+        value: Option<Bytes>,
         expired: &'static str,
     ) -> Result<(QueueEntry, ResponseHeader), Status> {
         self.may_queue(&line::prefix(&name)).map_err(line::of_own_client)?;
@@ -97,7 +97,7 @@ impl LockWait {
         self,
         name: Bytes,
         lease: i64,
-        value: Bytes,
+        value: Option<Bytes>,
     ) -> Result<(QueueEntry, ResponseHeader), Status> {
         if lease != 0 {
             return self.wait(&name, lease, value).await;
@@ -115,11 +115,11 @@ impl LockWait {
         &self,
         name: &[u8],
         lease: i64,
-        value: Bytes,
+        value: Option<Bytes>,
     ) -> Result<(QueueEntry, ResponseHeader), Status> {
         self.check_caller()?;
-        let place = self.etcd.enter(name, lease, value).await?;
-        let waited = self.given_up.run_until_cancelled(self.etcd.wait(&place)).await;
+        let place = self.etcd.enter(name, lease, value.clone().unwrap_or_default()).await?;
+        let waited = self.given_up.run_until_cancelled(self.etcd.wait(&place, value)).await;
         let status = match (self.check_caller(), waited) {
             // The caller would not receive a success.
             (Err(gone), _) => gone,

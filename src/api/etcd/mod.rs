@@ -260,8 +260,11 @@ impl Etcd {
 
     /// Returns the error with which this member ends its watch streams.
     fn no_more_notices(&self) -> Status {
-        let error = if self.handle().is_marked_corrupt() { Error::Corrupt } else { Error::Stopped };
-        error.into()
+        match self.handle().check_watchable() {
+            Err(rejected @ Rejected::Corrupt(_)) => self.rejected(rejected),
+            Err(rejected) if self.handle().is_in_doubt() => self.unwatchable(rejected),
+            _ => Error::Stopped.into(),
+        }
     }
 
     /// Returns the error for a call that requires a leader when there is none.

@@ -14,7 +14,7 @@ use crate::cluster::{
 
 /// Returns a cluster that has grown from one member to three. Member 1 is stopped, and has the data
 /// of its first start again, so that starting it puts all three in doubt.
-async fn with_early_copy() -> Cluster {
+pub async fn with_early_copy() -> Cluster {
     let mut cluster = Cluster::start(1).await;
     back_up(&mut cluster, &[1]).await;
     cluster.start_all().await;
@@ -26,7 +26,7 @@ async fn with_early_copy() -> Cluster {
     cluster
 }
 
-async fn start_copy(cluster: &mut Cluster) {
+pub async fn start_copy(cluster: &mut Cluster) {
     cluster.node_mut(1).spawn();
     for id in 1..=3 {
         assert_doubts(cluster, id, "split by older copies").await;

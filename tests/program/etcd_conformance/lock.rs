@@ -37,7 +37,11 @@ async fn s36_a_lock_is_a_key_named_by_its_lease() {
     let kv = client.get(&key).await.expect("the lock's key");
     assert_eq!((kv.lease, kv.version, kv.value.len()), (lease, 1, 0));
 
-    // A repeated lock with the same lease returns the same key and takes no revision.
+    // A repeated lock with the same lease returns the same key. Only the first may take a revision.
+    assert_eq!(lock(client, &name, lease).await.0, key);
+    let created = kv.create_revision;
+    let kv = client.get(&key).await.expect("the lock's key");
+    assert_eq!((kv.lease, kv.create_revision, kv.value.len()), (lease, created, 0));
     let before = client.revision().await;
     let (again, at) = lock(client, &name, lease).await;
     assert_eq!((again, at, client.revision().await), (key.clone(), before, before));
