@@ -200,9 +200,13 @@ impl Etcd {
         if found.version > 1 && new_value.is_none() {
             return Ok(waited);
         }
+        // Users and roles may have changed during the wait. A write that changes nothing is the
+        // member's own, and must not fail for that.
+        let own = self.acting_for(self.requester.for_cleanup(self.handle()));
+        let writer = if new_value.is_some() { self } else { &own };
         let put = PutRequest {
             key: place.key.clone(),
-            lease: place.lease,
+            ignore_lease: true,
             ignore_value: new_value.is_none(),
             value: new_value.unwrap_or_default(),
             ..PutRequest::default()
@@ -210,7 +214,7 @@ impl Etcd {
         let compare = vec![created_at(&place.key, place.revision)];
         let success = vec![operation(Request::RequestPut(put))];
         let (answer, revision) =
-            self.write(TxnRequest { compare, success, failure: Vec::new() }).await?;
+            writer.write(TxnRequest { compare, success, failure: Vec::new() }).await?;
         Ok(if answer.succeeded { Waited::First(revision) } else { Waited::Gone })
     }
 
