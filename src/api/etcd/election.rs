@@ -10,14 +10,14 @@ use tonic::{Request, Response, Status};
 
 use super::{
     Etcd,
-    line::{self, created_at, end_of, operation},
+    line::{self, created_at, end_of},
     status::Error,
 };
 use crate::{
     api::budget::{Reservation, WatchPlace},
     node::{WatchControl, WatchNotices},
     proto::{
-        etcdserverpb::{PutRequest, TxnRequest, request_op},
+        etcdserverpb::PutRequest,
         mvccpb::KeyValue,
         v3electionpb::{
             CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse,
@@ -134,14 +134,9 @@ impl Etcd {
     async fn show(&self, leader: LeaderKey, value: Bytes) -> Result<ProclaimResponse, Status> {
         let revision = since(&leader)?;
         let LeaderKey { key, lease, .. } = leader;
-        let compare = vec![created_at(&key, revision)];
         let put = PutRequest { key, value, lease, ..PutRequest::default() };
-        let success = vec![operation(request_op::Request::RequestPut(put))];
-        let request = TxnRequest { compare, success, failure: Vec::new() };
-        let (answer, revision) = self.write(request).await?;
-        if !answer.succeeded {
-            return Err(Status::unknown(NOT_LEADER));
-        }
+        let written = self.put_if_created(put, revision).await?;
+        let revision = written.ok_or_else(|| Status::unknown(NOT_LEADER))?;
         Ok(ProclaimResponse { header: Some(self.header(revision)) })
     }
 

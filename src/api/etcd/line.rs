@@ -128,7 +128,7 @@ fn untouched(place: &QueueEntry) -> Compare {
     }
 }
 
-pub(super) fn operation(request: Request) -> RequestOp {
+fn operation(request: Request) -> RequestOp {
     RequestOp { request: Some(request) }
 }
 
@@ -211,11 +211,8 @@ impl Etcd {
             value: new_value.unwrap_or_default(),
             ..PutRequest::default()
         };
-        let compare = vec![created_at(&place.key, place.revision)];
-        let success = vec![operation(Request::RequestPut(put))];
-        let (answer, revision) =
-            writer.write(TxnRequest { compare, success, failure: Vec::new() }).await?;
-        Ok(if answer.succeeded { Waited::First(revision) } else { Waited::Gone })
+        let written = writer.put_if_created(put, place.revision).await?;
+        Ok(written.map_or(Waited::Gone, Waited::First))
     }
 
     async fn until_first(&self, place: &QueueEntry) -> Result<Waited, Status> {
@@ -257,6 +254,19 @@ impl Etcd {
         }
     }
 
+    /// Writes a key if it was created at this revision. Returns the store's revision after the write.
+    pub(super) async fn put_if_created(
+        &self,
+        put: PutRequest,
+        created: u64,
+    ) -> Result<Option<u64>, Status> {
+        let compare = vec![created_at(&put.key, created)];
+        let success = vec![operation(Request::RequestPut(put))];
+        let (answer, revision) =
+            self.write(TxnRequest { compare, success, failure: Vec::new() }).await?;
+        Ok(answer.succeeded.then_some(revision))
+    }
+
     /// Deletes the key of a comparison, if that holds.
     pub(super) async fn delete_if(&self, condition: Compare) -> Result<ResponseHeader, Status> {
         let delete =
@@ -271,7 +281,7 @@ impl Etcd {
     }
 
     /// Submits a transaction. Also returns the store's revision after it.
-    pub(super) async fn write(&self, request: TxnRequest) -> Result<(TxnResponse, u64), Status> {
+    async fn write(&self, request: TxnRequest) -> Result<(TxnResponse, u64), Status> {
         checks::txn(&request, MAX_TXN_OPS)?;
         checks::size(&request, self.shared.limits.max_request_bytes)?;
         match self.submit(Op::Txn(request)).await? {
