@@ -1,4 +1,4 @@
-//! What clients and operators get from a member that is in doubt.
+//! Watches, status and snapshots of a member that is in doubt.
 
 use std::fs;
 
