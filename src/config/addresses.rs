@@ -17,6 +17,8 @@ pub struct Addresses {
     pub peer_host: Option<String>,
     /// Port on which to listen for peers. `None` means the port of the peer URL.
     pub peer_port: Option<u16>,
+    /// Further URLs that may lead to the listener for peers, which this member announces.
+    pub advertised_peer_urls: Vec<String>,
     /// Host and port of the listener for monitoring, if there is one.
     pub metrics: Option<(String, u16)>,
     /// Listeners of etcd's command line. If there are any, they replace all others.

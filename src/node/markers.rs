@@ -26,7 +26,7 @@ impl Marker {
     pub const COPY_LINEAGE: Self = Self("replaced-lineage");
     /// Ids and URLs of members that the state does not list.
     pub const CONTACTS: Self = Self("contacts");
-    /// Peer URL at which each member was last reached.
+    /// Peer URLs beside the listed ones; see [`KnownUrls`](crate::transport::KnownUrls).
     pub const REACHED_URLS: Self = Self("reached-urls");
     /// This member's peer URL as its flags named it last. Earlier versions expect no line end.
     pub const LISTED_URL: Self = Self("listed-url");

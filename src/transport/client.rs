@@ -159,14 +159,15 @@ impl PeerClient {
         answer(request, None).await
     }
 
-    /// Like [`hello`](Self::hello), and tells the peer this member's cluster and URL.
+    /// Like [`hello`](Self::hello), and tells the peer this member's cluster, id and URLs.
     ///
     /// # Errors
     /// As [`hello`](Self::hello).
     pub async fn hello_from(&self, url: &str, own: &Directory) -> Result<FoundingHello, CallError> {
         let request = self.http.get(format!("{url}/raft/founding")).timeout(QUESTION_TIMEOUT);
         let request = request.header(CLUSTER, own.identity().cluster_id);
-        answer(headers::with_url(request, own.own_url()), None).await
+        let request = request.header(headers::FROM, own.identity().member_id);
+        answer(headers::with_urls(request, own.announced_urls()), None).await
     }
 
     /// Returns the peer's `--cluster` list.

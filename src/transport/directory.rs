@@ -9,9 +9,14 @@
 //! [`Directory::peer_url`] says where a member is reached now, for every kind of traffic.
 
 mod address;
+mod known_urls;
+#[cfg(test)]
+mod model;
+#[cfg(test)]
+mod tests;
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -19,7 +24,8 @@ use std::{
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
-use self::address::Address;
+use self::address::{Address, MAX_SUGGESTED};
+pub(crate) use self::known_urls::KnownUrls;
 use crate::{
     config::is_https,
     metrics::{PeerTraffic, Traffic},
@@ -61,8 +67,8 @@ struct DirectoryState {
     // is being locked.
     /// Time since which the stream of messages to a peer is open.
     links: Mutex<BTreeMap<u64, Instant>>,
-    /// Notified when the result of `reached_urls` may have changed.
-    reached: Notify,
+    /// Notified when the result of `known_urls` may have changed.
+    learned: Notify,
     /// This member's durable term.
     term: watch::Sender<u64>,
     // Needs a lock, because the raft task sets it and connection tasks compare with it. Held for
@@ -100,7 +106,7 @@ impl Directory {
                 sources: Mutex::new(sources),
                 merged: watch::Sender::default(),
                 links: Mutex::default(),
-                reached: Notify::new(),
+                learned: Notify::new(),
                 term: watch::Sender::new(0),
                 word: Mutex::default(),
                 traffic: Traffic::default(),
@@ -169,14 +175,19 @@ impl Directory {
     /// Replaces the applied members after a membership change.
     pub fn set(&self, applied: Arc<Members>) {
         let mut sources = self.shared.sources.lock();
-        sources.addresses.retain(|id, _| !applied.removed_ids.contains(id));
         for member in &applied.members {
-            sources.address(member.id).note_listed(&member.peer_url);
+            let address = sources.address(member.id);
+            address.note_listed(&member.peer_url);
+            // The next list may have a wrong URL in place of this one.
+            if self.is_missing(member.id) {
+                address.suggest(&member.peer_url);
+            }
         }
         sources.unconfirmed.retain(|id, unconfirmed| is_news(&applied, *id, &unconfirmed.peer_url));
         sources.applied = applied;
+        sources.forget_removed();
         self.publish(&sources);
-        self.shared.reached.notify_one();
+        self.shared.learned.notify_one();
     }
 
     /// Adds a known peer's report about members that the applied state lacks, or for which it has
@@ -202,9 +213,25 @@ impl Directory {
         }
     }
 
-    /// Adds a URL from this member's flags, or from another peer, at which a peer may be found.
+    /// Adds a URL from this member's flags at which a member, even this one, may be found.
     pub fn suggest(&self, id: u64, peer_url: &str) {
         self.shared.sources.lock().address(id).suggest(peer_url);
+    }
+
+    /// Adds the URLs at which, according to a peer, a member may be found, the most likely first.
+    /// Ignores them unless this member is looking for that one.
+    pub(crate) fn hear_of(&self, id: u64, urls: &[String]) {
+        let mut sources = self.shared.sources.lock();
+        if sources.member(id).is_some() && self.is_missing(id) {
+            let address = sources.address(id);
+            urls.iter().take(MAX_SUGGESTED).rev().for_each(|url| address.suggest(url));
+            self.shared.learned.notify_one();
+        }
+    }
+
+    /// Returns whether `id` is that of a peer to which no stream is open.
+    fn is_missing(&self, id: u64) -> bool {
+        id != self.shared.identity.member_id && self.connected_for(id).is_none()
     }
 
     /// Checks the identity of a sender.
@@ -226,18 +253,32 @@ impl Directory {
         }
     }
 
-    /// Sets the URL that this member announces to its peers: the one at which it listens. A change
-    /// of its listed URL has no effect on that: a peer that has missed a move may learn no other.
+    /// Sets the URL that this member claims: the one for which it has opened its listener. A change
+    /// of its listed URL has no effect on that.
     pub fn set_own_url(&self, url: String) {
         self.shared.sources.lock().address(self.shared.identity.member_id).claimed = Some(url);
     }
 
-    /// Returns the URL that this member announces to its peers, if it is known.
+    /// Returns the URL that this member claims, if it is known.
     pub fn own_url(&self) -> Option<String> {
         let id = self.shared.identity.member_id;
         let sources = self.shared.sources.lock();
         let claimed = sources.addresses.get(&id).and_then(|address| address.claimed.clone());
         claimed.or_else(|| sources.member(id).map(|member| member.peer_url.clone()))
+    }
+
+    /// Returns the URLs that this member announces to its peers. The first is
+    /// [`own_url`](Self::own_url), which is the only one that earlier versions read.
+    pub(super) fn announced_urls(&self) -> Vec<String> {
+        let id = self.shared.identity.member_id;
+        let claimed = self.own_url();
+        let sources = self.shared.sources.lock();
+        let called = sources.addresses.values().filter_map(|address| address.calls_at.clone());
+        let in_flags = sources.addresses.get(&id).into_iter().flat_map(|own| own.suggested.clone());
+        let listed = sources.member(id).into_iter().flat_map(Member::peer_urls);
+        let urls = claimed.into_iter().chain(called).chain(in_flags).chain(listed);
+        let mut seen = BTreeSet::new();
+        urls.filter(|url| seen.insert(url.clone())).take(MAX_SUGGESTED).collect()
     }
 
     /// Returns the URL at which a member is reached now, if the member is known. All calls to a
@@ -278,17 +319,46 @@ impl Directory {
             .collect()
     }
 
-    /// Returns the URL at which each member was last reached, including this one. The next start
-    /// needs them, because the listed URLs may all be wrong.
+    /// Returns the URL at which each member was last reached, including this one.
     pub fn reached_urls(&self) -> BTreeMap<u64, String> {
         let sources = self.shared.sources.lock();
         let addresses = sources.addresses.iter();
         addresses.filter_map(|(id, address)| Some((*id, address.reached.clone()?))).collect()
     }
 
-    /// Waits until [`reached_urls`](Self::reached_urls) may have changed. Serves only one task.
+    /// Returns what the next start needs to know, because the listed URLs may all be wrong.
+    pub(crate) fn known_urls(&self) -> KnownUrls {
+        let mut known = KnownUrls::default();
+        for (id, address) in &self.shared.sources.lock().addresses {
+            known.reached.extend(address.reached.clone().map(|url| (*id, url)));
+            known.calls_at.extend(address.calls_at.clone().map(|url| (*id, url)));
+            // This member's own suggestions come from its flags, and must go when those change.
+            if *id != self.shared.identity.member_id {
+                known.suggested.extend(address.further_urls().rev().map(|url| (*id, url.clone())));
+            }
+        }
+        known
+    }
+
+    /// Continues with the result of [`known_urls`](Self::known_urls) in an earlier start.
+    pub(crate) fn recall(&self, known: &KnownUrls) {
+        for (id, url) in &known.reached {
+            self.set_reached_url(*id, url.clone());
+        }
+        let mut sources = self.shared.sources.lock();
+        for (id, url) in &known.calls_at {
+            sources.address(*id).calls_at.get_or_insert_with(|| url.clone());
+        }
+        for (id, url) in known.suggested.iter().filter(|(id, _)| self.is_missing(*id)) {
+            sources.address(*id).suggest(url);
+        }
+        sources.forget_removed();
+    }
+
+    /// Waits until [`reached_urls`](Self::reached_urls) or other knowledge of URLs may have changed.
+    /// Serves only one task.
     pub async fn reached_urls_changed(&self) {
-        self.shared.reached.notified().await;
+        self.shared.learned.notified().await;
     }
 
     /// Sets the URL at which a member was last reached, unless an open stream knows better.
@@ -296,7 +366,7 @@ impl Directory {
         let mut sources = self.shared.sources.lock();
         if self.connected_for(id).is_none() {
             sources.address(id).reached = Some(url);
-            self.shared.reached.notify_one();
+            self.shared.learned.notify_one();
         }
     }
 
@@ -320,12 +390,17 @@ impl Directory {
         let address = sources.address(peer);
         address.suggested.clear();
         address.reached = Some(url.to_owned());
-        self.shared.reached.notify_one();
+        self.shared.learned.notify_one();
     }
 
-    /// Records whether a peer has opened its stream to this member with TLS.
-    pub(super) fn note_stream_from(&self, peer: u64, has_tls: bool) {
-        self.shared.sources.lock().address(peer).calls_with_tls = has_tls;
+    /// Records how a peer has opened its stream to this member. Earlier versions name no `url`.
+    pub(super) fn note_stream_from(&self, peer: u64, url: Option<String>, has_tls: bool) {
+        let mut sources = self.shared.sources.lock();
+        let address = sources.address(peer);
+        address.calls_at = url;
+        address.calls_with_tls = has_tls;
+        drop(sources);
+        self.shared.learned.notify_one();
         self.shared.calls.lock().entry(peer).or_default().send_replace(());
     }
 
@@ -378,6 +453,10 @@ impl Sources {
         self.addresses.entry(id).or_default()
     }
 
+    fn forget_removed(&mut self) {
+        self.addresses.retain(|id, _| !self.applied.removed_ids.contains(id));
+    }
+
     fn reached(&self, id: u64) -> Option<&str> {
         self.addresses.get(&id)?.reached.as_deref()
     }
@@ -406,144 +485,4 @@ fn is_news(applied: &Members, id: u64, peer_url: &str) -> bool {
 
 fn find(members: &Members, id: u64) -> Option<&Member> {
     members.members.iter().find(|member| member.id == id)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn member(id: u64, incarnation: u64) -> Member {
-        Member { id, peer_url: format!("http://h:{id}"), incarnation, ..Member::default() }
-    }
-
-    fn members(list: Vec<Member>, removed_ids: Vec<u64>) -> Members {
-        Members { cluster_id: 7, members: list, removed_ids, ..Members::default() }
-    }
-
-    fn directory() -> Directory {
-        let identity = Identity { cluster_id: 7, member_id: 1, incarnation: 11 };
-        let applied = members(vec![member(1, 11), member(2, 22), member(3, 0)], vec![9]);
-        Directory::new(identity, Arc::new(applied))
-    }
-
-    #[test]
-    fn a_sender_is_known_by_id_and_bound_incarnation() {
-        let directory = directory();
-        assert_eq!(directory.check(2, 22), Verdict::Known);
-        assert_eq!(directory.check(2, 23), Verdict::WrongIncarnation);
-        assert_eq!(directory.check(3, 5), Verdict::Known, "nothing is bound yet");
-        assert_eq!(directory.check(4, 5), Verdict::Unknown);
-        assert_eq!(directory.check(9, 5), Verdict::Removed);
-    }
-
-    #[test]
-    fn vouched_members_are_added_but_never_against_the_applied_state() {
-        let directory = directory();
-        let mut follow = directory.subscribe();
-        follow.mark_unchanged();
-        directory.learn_from_peer(Members {
-            cluster_id: 8,
-            members: vec![member(4, 44)],
-            ..members(vec![], vec![])
-        });
-        assert_eq!(directory.check(4, 44), Verdict::Unknown, "another cluster's member");
-        directory
-            .learn_from_peer(members(vec![member(2, 99), member(4, 44), member(9, 1)], vec![]));
-        assert!(follow.has_changed().expect("the directory lives"));
-        assert_eq!(directory.check(4, 44), Verdict::Known);
-        assert_eq!(directory.peer_url(4).as_deref(), Some("http://h:4"));
-        assert_eq!(directory.check(2, 22), Verdict::Known, "the applied entry wins");
-        assert_eq!(directory.check(9, 1), Verdict::Removed, "a removed id stays removed");
-    }
-
-    #[test]
-    fn the_applied_state_replaces_what_was_vouched() {
-        let directory = directory();
-        directory.learn_from_peer(members(vec![member(4, 44), member(5, 55)], vec![]));
-        directory.set(Arc::new(members(vec![member(1, 11), member(4, 45)], vec![5, 9])));
-        assert_eq!(directory.check(4, 44), Verdict::WrongIncarnation);
-        assert_eq!(directory.check(5, 55), Verdict::Removed);
-        assert_eq!(directory.peers(), [(4, "http://h:4".to_owned())]);
-    }
-
-    #[test]
-    fn another_url_of_a_known_member_is_tried_second() {
-        let directory = directory();
-        directory.claim(2, "http://h:2");
-        assert_eq!(directory.peer_urls(2), ["http://h:2"]);
-        directory.claim(2, "http://new:2");
-        directory.claim(4, "http://new:4");
-        assert_eq!(directory.peer_urls(2), ["http://h:2", "http://new:2"]);
-        assert_eq!(directory.peer_url(2).as_deref(), Some("http://h:2"));
-        assert!(directory.peer_urls(4).is_empty(), "a stranger has no say");
-    }
-
-    #[test]
-    fn the_own_url_is_not_replaced_by_the_applied_members() {
-        let directory = directory();
-        assert_eq!(directory.own_url().as_deref(), Some("http://h:1"));
-        directory.set_own_url("http://new:1".to_owned());
-        directory.set(Arc::new(members(vec![member(1, 11), member(2, 22)], vec![9])));
-        assert_eq!(directory.own_url().as_deref(), Some("http://new:1"));
-    }
-
-    #[test]
-    fn plain_connections_are_needed_until_all_connected_members_use_tls() {
-        let directory = directory();
-        directory.note_stream_from(2, true);
-        assert!(!directory.has_quorum_with_tls(), "member 2 is not reached");
-        directory.set_link(2, Some("http://h:2"));
-        assert!(!directory.has_quorum_with_tls(), "this member's certificate is untried");
-        directory.set_link(2, Some("https://h:2"));
-        assert!(directory.has_quorum_with_tls(), "member 3 is down");
-        directory.set_link(3, Some("https://h:3"));
-        directory.note_stream_from(3, false);
-        assert!(!directory.has_quorum_with_tls(), "member 3 would be cut off");
-        directory.note_stream_from(3, true);
-        assert!(directory.has_quorum_with_tls());
-    }
-
-    #[test]
-    fn setting_the_same_members_notifies_no_subscriber() {
-        let directory = directory();
-        let mut follow = directory.subscribe();
-        follow.mark_unchanged();
-        directory.set(directory.applied());
-        assert!(!follow.has_changed().expect("the directory lives"));
-    }
-
-    fn list_at(directory: &Directory, url: &str) {
-        let moved = Member { peer_url: url.to_owned(), ..member(2, 22) };
-        directory.set(Arc::new(members(vec![member(1, 11), moved], vec![9])));
-    }
-
-    #[test]
-    fn a_member_is_reached_at_its_old_url_until_it_answers_at_another() {
-        let directory = directory();
-        for wrong in ["http://wrong:2", "https://h:2", "http://moved:2"] {
-            list_at(&directory, wrong);
-            directory.claim(2, wrong);
-            assert_eq!(directory.peer_urls(2), ["http://h:2", wrong]);
-            assert_eq!(directory.peers(), [(2, "http://h:2".to_owned())]);
-            assert_eq!(directory.better_urls(2, "http://h:2"), [wrong]);
-        }
-        directory.suggest(2, "http://flags:2");
-        directory.set_link(2, Some("http://moved:2"));
-        assert_eq!(directory.peer_urls(2), ["http://moved:2"]);
-        assert!(directory.better_urls(2, "http://moved:2").is_empty());
-        assert!(directory.better_urls(2, "https://h:2").is_empty(), "TLS is kept");
-    }
-
-    #[test]
-    fn a_stored_url_counts_unless_a_stream_is_open() {
-        let directory = directory();
-        directory.set_link(3, Some("http://h:3"));
-        for id in [2, 3] {
-            directory.set_reached_url(id, "http://stored:1".to_owned());
-        }
-        assert_eq!(directory.peer_urls(2), ["http://stored:1", "http://h:2"]);
-        assert_eq!(directory.reached_urls()[&3], "http://h:3");
-        directory.set(Arc::new(members(vec![member(1, 11)], vec![2, 3, 9])));
-        assert_eq!(directory.reached_urls().into_keys().collect::<Vec<_>>(), [1]);
-    }
 }

@@ -23,8 +23,11 @@ pub(super) const FROM: &str = "x-metastore-from";
 const INCARNATION: &str = "x-metastore-incarnation";
 /// Member id of the intended receiver.
 const TO: &str = "x-metastore-to";
-/// Peer URL of the sender, as far as the sender knows it. Optional.
+/// Peer URLs that the sender announces, one in each header of this name. Optional. Members of
+/// earlier versions send and read only one.
 const URL: &str = "x-metastore-url";
+/// Peer URL at which the sender opens a stream. Members of earlier versions do not send this header.
+pub(super) const TO_URL: &str = "x-metastore-to-url";
 /// Incarnations that the sender of a stream has heard of.
 pub(super) const LINEAGE: &str = "x-metastore-lineage";
 
@@ -108,15 +111,24 @@ impl Caller {
             from: number(headers, FROM)?,
             incarnation: number(headers, INCARNATION)?,
             to: number(headers, TO)?,
-            url: url(headers),
+            url: urls(headers).next(),
             durable_state: durable_state(headers)?,
         })
     }
 }
 
-/// Returns the sender's peer URL, if the headers have one.
-pub(super) fn url(headers: &HeaderMap) -> Option<String> {
-    let url = headers.get(URL)?.to_str().ok().filter(|url| url.len() <= MAX_URL_BYTES)?;
+/// Returns the peer URLs that the sender announces.
+pub(super) fn urls(headers: &HeaderMap) -> impl Iterator<Item = String> {
+    headers.get_all(URL).into_iter().filter_map(url)
+}
+
+/// Returns the peer URL at which the sender has reached the receiver, if the headers say so.
+pub(super) fn to_url(headers: &HeaderMap) -> Option<String> {
+    url(headers.get(TO_URL)?)
+}
+
+fn url(value: &HeaderValue) -> Option<String> {
+    let url = value.to_str().ok().filter(|url| url.len() <= MAX_URL_BYTES)?;
     let (scheme, _) = url.split_once("://")?;
     matches!(scheme, "http" | "https" | "unix" | "unixs").then(|| url.to_owned())
 }
@@ -176,12 +188,9 @@ pub(super) fn with_durable_state(
     request.header(name, value)
 }
 
-/// Adds the header with the sender's own peer URL.
-pub(super) fn with_url(request: RequestBuilder, url: Option<String>) -> RequestBuilder {
-    match url {
-        Some(url) => request.header(URL, url),
-        None => request,
-    }
+/// Adds the headers with the peer URLs that the sender announces.
+pub(super) fn with_urls(request: RequestBuilder, urls: Vec<String>) -> RequestBuilder {
+    urls.into_iter().fold(request, |request, url| request.header(URL, url))
 }
 
 #[cfg(test)]

@@ -49,6 +49,7 @@ use crate::{
 };
 
 pub use client::{CallError, ForwardError, PeerClient};
+pub(crate) use directory::KnownUrls;
 pub use directory::{Directory, Verdict};
 pub(crate) use forward_stream::OUTCOME_TOO_LARGE;
 pub use forwarder::Forwarder;

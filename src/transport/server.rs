@@ -169,10 +169,7 @@ async fn introduce(State(server): ServerState, request: Request, next: Next) -> 
     }
     let mut response = match headers::speaks(request.headers()) {
         Ok(_) => {
-            let cluster_id = headers::number(request.headers(), CLUSTER).ok();
-            if let Some((cluster_id, url)) = cluster_id.zip(headers::url(request.headers())) {
-                server.service.called(cluster_id, url);
-            }
+            server.note_announcement(request.headers());
             next.run(request).await
         }
         Err(incompatible_peers) => {
@@ -274,6 +271,21 @@ async fn progress(State(server): ServerState, headers: HeaderMap) -> Result<Resp
 }
 
 impl Server {
+    /// Passes on the URLs that a caller announces. A survey names no receiver and so cannot be
+    /// admitted, but these are only hints.
+    fn note_announcement(&self, headers: &HeaderMap) {
+        let urls = Vec::from_iter(headers::urls(headers));
+        let Some(first) = urls.first() else { return };
+        let Ok(cluster_id) = headers::number(headers, CLUSTER) else { return };
+        self.service.called(cluster_id, first.clone());
+        if let Some(Joined { directory, .. }) = self.service.joined()
+            && directory.identity().cluster_id == cluster_id
+            && let Ok(from) = headers::number(headers, headers::FROM)
+        {
+            directory.hear_of(from, &urls);
+        }
+    }
+
     fn joining_turn(&self) -> Result<SemaphorePermit<'_>, Refusal> {
         let why = "too many members are founding or joining at once";
         self.joining.try_acquire().map_err(|_| Refusal::new(StatusCode::SERVICE_UNAVAILABLE, why))
@@ -413,7 +425,7 @@ impl Server {
     ) -> Result<Response, Refusal> {
         let (caller, joined) = self.admit(request.headers())?;
         let has_tls = request.extensions().get::<TlsIdentity>().is_some();
-        joined.directory.note_stream_from(caller.from, has_tls);
+        joined.directory.note_stream_from(caller.from, headers::to_url(request.headers()), has_tls);
         let end = self.options.shutdown.child_token();
         if let Some(older) = self.streams.lock().insert((caller.from, kind), end.clone()) {
             older.cancel();

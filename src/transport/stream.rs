@@ -235,9 +235,10 @@ impl Lane {
         }
         let silence = context.timing.silence();
         let request = request.header(headers::SILENCE, silence.as_millis().to_string());
-        let own_url = context.directory.own_url();
+        let request = request.header(headers::TO_URL, url);
         let request = headers::with_durable_state(request, &context.directory.durable_state());
-        let request = headers::with_url(request, own_url).body(Body::wrap_stream(batches));
+        let request = headers::with_urls(request, context.directory.announced_urls());
+        let request = request.body(Body::wrap_stream(batches));
         let exchange = async {
             let response = request.send().await.map_err(|error| {
                 self.is_port_closed |= is_port_closed(&error);

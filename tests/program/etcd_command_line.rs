@@ -15,6 +15,7 @@ mod logs;
 mod member;
 mod members;
 mod metrics;
+mod moves;
 mod pages;
 mod root_password;
 mod site;

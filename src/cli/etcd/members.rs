@@ -37,6 +37,9 @@ pub(super) fn identify(given: &mut Given, config: &mut Config) -> Result<(), Fat
         ));
     }
     config.cluster.clear();
+    // Only a first start refuses a value that cannot be used, as in etcd.
+    let in_flag = given.get(PEER_URLS).and_then(|urls| member_urls(&split(urls)).ok());
+    config.addresses.advertised_peer_urls = in_flag.unwrap_or_default();
     if let Some(healing) = &mut config.healing {
         healing.peer_urls = checked(PEER_URLS, &advertised(given, PEER_URLS, "listen-peer-urls"))?;
     }

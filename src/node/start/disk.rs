@@ -8,7 +8,7 @@ use raft::{
     eraftpb::{ConfState, HardState},
 };
 
-use super::{own_address::read_reached_urls, term::term_after_break};
+use super::{own_address::read_known_urls, term::term_after_break};
 use crate::{
     config::ClusterEntry,
     error::Fatal,
@@ -85,7 +85,7 @@ impl Disk {
     /// reached are its contacts.
     pub fn read_damaged(&self, recovered: &Recovered) -> Result<Stored, Fatal> {
         let mut contacts = Marker::CONTACTS.parse(&self.dir, parse_contacts).unwrap_or_default();
-        let reached = read_reached_urls(&self.dir);
+        let reached = read_known_urls(&self.dir).reached;
         contacts.extend(reached.into_iter().map(|(id, url)| ClusterEntry { id, url }));
         Ok(Stored {
             agreement: self.read_agreement(recovered)?,

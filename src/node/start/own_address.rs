@@ -19,16 +19,14 @@ use tokio::{task::spawn_blocking, time::sleep};
 
 use super::interfaces::main_address;
 use crate::{
-    config::{
-        is_https, is_unspecified, normalize_peer_url, normalize_url, split_url, start_command,
-        url_like,
-    },
+    config::{is_https, is_unspecified, normalize_peer_url, split_url, start_command, url_like},
     error::Fatal,
     lifecycle::ASSIGNED_IDS,
     machine,
     net::listener::{self, Sockets, Unbound},
     node::{Parts, handle::Running, markers::Marker},
     proto::{Members, SetClientUrl, SetPeerUrl, command::Op, outcome},
+    transport::KnownUrls,
 };
 
 /// Pause between attempts.
@@ -63,7 +61,7 @@ impl Parts {
 
     /// Returns the URL at which each member was last reached before this start.
     pub(in crate::node) fn stored_reached_urls(&self) -> BTreeMap<u64, String> {
-        read_reached_urls(self.data_dir.root())
+        read_known_urls(self.data_dir.root()).reached
     }
 
     /// Returns the URL at which this member was last reached before this start.
@@ -71,16 +69,16 @@ impl Parts {
         self.stored_reached_urls().remove(&self.config.id)
     }
 
-    /// Stores the URLs at which the members are reached, whenever they differ from `stored`.
-    async fn store_reached_urls(&self, running: &Running, mut stored: BTreeMap<u64, String>) {
+    /// Stores the known URLs of the members, whenever they differ from `stored`.
+    async fn store_known_urls(&self, running: &Running, mut stored: KnownUrls) {
         loop {
             running.directory.reached_urls_changed().await;
-            let urls = running.directory.reached_urls();
+            let urls = running.directory.known_urls();
             if urls == stored {
                 continue;
             }
             let dir = self.data_dir.root().to_owned();
-            let text = encode_urls(&urls);
+            let text = urls.to_string();
             match spawn_blocking(move || Marker::REACHED_URLS.replace(&dir, &text)).await {
                 Ok(Ok(())) => stored = urls,
                 Ok(Err(Fatal { what, .. })) => {
@@ -215,15 +213,15 @@ impl Parts {
 
     /// Starts the tasks that keep the members' addresses up to date.
     pub(in crate::node) fn start_addresses(self: &Arc<Self>, running: Arc<Running>) {
-        let stored = self.stored_reached_urls();
-        let removed_ids = &running.directory.applied().removed_ids;
-        for (id, url) in stored.iter().filter(|(id, _)| !removed_ids.contains(id)) {
-            running.directory.set_reached_url(*id, url.clone());
-        }
+        let stored = read_known_urls(self.data_dir.root());
+        running.directory.recall(&stored);
         self.set_own_reached_url(&running);
         // All members may have moved at once. A wrong guess is harmless: see `Directory`.
         for entry in self.config.cluster.iter().filter(|entry| entry.id != self.config.id) {
             running.directory.suggest(entry.id, &entry.url);
+        }
+        for url in &self.config.addresses.advertised_peer_urls {
+            running.directory.suggest(self.config.id, url);
         }
         let parts = Arc::clone(self);
         tokio::spawn(async move {
@@ -232,7 +230,7 @@ impl Parts {
                     parts.announce_peer_url(&running),
                     parts.tell_newcomers(&running),
                     parts.follow_scheme(&running),
-                    parts.store_reached_urls(&running, stored)
+                    parts.store_known_urls(&running, stored)
                 );
             };
             parts.cancel.run_until_cancelled(kept).await;
@@ -357,43 +355,8 @@ impl Parts {
     }
 }
 
-/// Returns the URL at which each member was last reached. These are only hints, so a file that is
-/// missing or damaged stops nothing.
-pub(super) fn read_reached_urls(dir: &Path) -> BTreeMap<u64, String> {
-    Marker::REACHED_URLS.parse(dir, |text| Some(decode_urls(text))).unwrap_or_default()
-}
-
-/// Returns one line `ID URL` for each member.
-fn encode_urls(urls: &BTreeMap<u64, String>) -> String {
-    urls.iter().fold(String::new(), |text, (id, url)| text + &format!("{id} {url}\n"))
-}
-
-/// Returns the URLs in the result of [`encode_urls`]. Skips lines that are damaged.
-fn decode_urls(text: &str) -> BTreeMap<u64, String> {
-    let decode = |line: &str| {
-        let (id, url) = line.split_once(' ')?;
-        Some((id.parse().ok()?, normalize_url(url).ok()?))
-    };
-    text.lines().filter_map(decode).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn damage_to_a_stored_url_affects_no_other() {
-        let urls = [(1, "http://a:1"), (u64::MAX, "https://[::1]:2"), (7, "unix://b:3")];
-        let urls = BTreeMap::from(urls.map(|(id, url)| (id, url.to_owned())));
-        let text = encode_urls(&urls);
-        assert_eq!(decode_urls(&text), urls);
-        for at in 0..text.find('\n').unwrap() {
-            for byte in 0..0x80 {
-                let mut damaged = text.clone().into_bytes();
-                damaged[at] = byte;
-                let decoded = decode_urls(str::from_utf8(&damaged).unwrap());
-                assert!([7, u64::MAX].iter().all(|id| decoded[id] == urls[id]), "{decoded:?}");
-            }
-        }
-    }
+/// Returns the URLs that the last start knew. These are only hints, so a file that is missing or
+/// damaged stops nothing.
+pub(super) fn read_known_urls(dir: &Path) -> KnownUrls {
+    Marker::REACHED_URLS.parse(dir, |text| Some(KnownUrls::parse(text))).unwrap_or_default()
 }

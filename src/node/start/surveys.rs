@@ -2,6 +2,7 @@
 
 use std::{
     collections::{BTreeSet, VecDeque},
+    slice,
     sync::Arc,
     time::Duration,
 };
@@ -147,12 +148,10 @@ impl Surveyor {
         };
         let directory = &running.directory;
         let hello = self.parts.client.hello_from(url, directory).await?;
-        // The list may have a wrong URL for a member that this one has never reached.
+        // The list may have a wrong URL for a member that has moved since this one reached it.
         if hello.cluster_id == running.identity.cluster_id {
-            for (id, _) in
-                directory.peers().iter().filter(|it| directory.connected_for(it.0).is_none())
-            {
-                hello.reached_urls.get(id).inspect(|url| directory.suggest(*id, url));
+            for (id, url) in &hello.reached_urls {
+                directory.hear_of(*id, slice::from_ref(url));
             }
         }
         Ok(hello)

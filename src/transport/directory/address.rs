@@ -6,6 +6,14 @@
 //! change of the list can then break a connection that works. Trying a wrong URL is harmless,
 //! because a member refuses requests that are meant for another.
 //!
+//! A member that has missed a move must learn the new URL although the list is wrong by then. The
+//! member that has moved cannot tell by itself which URL leads to it, because of wildcard listeners
+//! and NAT. So each stream names the URL at which it was opened, and a member *announces* all URLs
+//! that may be its own: those at which its peers call it, those in its flags, and the listed ones.
+//! If two members have lost each other, a third tells them where it has last reached each. All
+//! these URLs are stored as *suggestions*, and dropped when the member is reached. `model.rs`
+//! checks that this is enough, and that no part of it can be left out.
+//!
 //! Plain text is the exception. Otherwise anybody who blocks a TLS port would get all messages in
 //! clear. A member that is listed with https is called without TLS only while both hold:
 //!
@@ -16,17 +24,20 @@
 use crate::{config::is_https, proto::Member};
 
 /// Maximum number of suggested URLs of one member.
-const MAX_SUGGESTED: usize = 8;
+pub(super) const MAX_SUGGESTED: usize = 8;
 
 /// Knowledge of a member's address beside its listed URLs.
 #[derive(Debug, Default)]
 pub(super) struct Address {
     /// URL at which the member last accepted a stream. Until it has, its first listed plain URL.
     pub reached: Option<String>,
-    /// URL that the member last announced for itself.
+    /// First of the URLs that the member last announced on a stream.
     pub claimed: Option<String>,
-    /// URLs from flags, from other peers and from earlier lists, until the member is reached.
+    /// URLs from flags, from peers and from earlier lists, the newest first, until the member is
+    /// reached.
     pub suggested: Vec<String>,
+    /// URL of this member at which the other one has last opened a stream.
+    pub calls_at: Option<String>,
     /// Whether the member's last stream to this one used TLS.
     pub calls_with_tls: bool,
 }
@@ -35,10 +46,8 @@ impl Address {
     /// Keeps a listed URL of a member that was never reached, because the next one may be wrong. An
     /// https URL must not pass for reached: the member may have no certificate yet.
     pub fn note_listed(&mut self, url: &str) {
-        match self.reached {
-            Some(_) => {}
-            None if is_https(url) => self.suggest(url),
-            None => self.reached = Some(url.to_owned()),
+        if self.reached.is_none() && !is_https(url) {
+            self.reached = Some(url.to_owned());
         }
     }
 
@@ -49,6 +58,16 @@ impl Address {
         }
     }
 
+    /// Returns the suggestions beside the reached URL, without those that would give up TLS.
+    pub fn further_urls(&self) -> impl DoubleEndedIterator<Item = &String> {
+        let others = self.suggested.iter().filter(|url| self.reached.as_ref() != Some(url));
+        others.filter(|url| is_https(url) || !self.has_used_tls())
+    }
+
+    fn has_used_tls(&self) -> bool {
+        self.reached.as_deref().is_some_and(is_https)
+    }
+
     /// Returns the URLs to try, the most likely first. `reported` is the member's entry in the list
     /// of a peer. `accepts_plain` says whether this member is itself reached without TLS.
     pub fn urls(
@@ -57,10 +76,9 @@ impl Address {
         reported: Option<&Member>,
         accepts_plain: bool,
     ) -> Vec<String> {
-        let has_used_tls = self.reached.as_deref().is_some_and(is_https);
         let claims_plain = self.claimed.as_deref().is_some_and(|url| !is_https(url));
-        let allows_plain =
-            !is_https(&listed.peer_url) || (!has_used_tls && (accepts_plain || claims_plain));
+        let allows_plain = !is_https(&listed.peer_url)
+            || (!self.has_used_tls() && (accepts_plain || claims_plain));
         let candidates = (self.reached.iter().cloned())
             .chain(listed.peer_urls())
             .chain(self.claimed.clone())
@@ -91,7 +109,7 @@ mod tests {
             reached: Some(reached.to_owned()),
             claimed: Some(claimed.to_owned()),
             suggested: vec![PLAIN.to_owned()],
-            calls_with_tls: false,
+            ..Address::default()
         };
         address.urls(&listed, Some(&reported), accepts_plain)
     }

@@ -2,16 +2,15 @@
 
 use std::fs;
 
-use reqwest::Method;
 use serde_json::{Value, json};
 
 use crate::etcd_command_line::{process::eventually, site::Site, wait_for};
 
-const EXISTING: &str = "--initial-cluster-state=existing";
-const LENIENT: &str = "--strict-reconfig-check=false";
+pub const EXISTING: &str = "--initial-cluster-state=existing";
+pub const LENIENT: &str = "--strict-reconfig-check=false";
 const REMOVED: &str = "the member has been permanently removed from the cluster";
 
-async fn add(site: &Site, member: usize, is_learner: bool) -> Value {
+pub async fn add(site: &Site, member: usize, is_learner: bool) -> Value {
     let request = json!({"peerURLs": [site.peer_url(member)], "isLearner": is_learner});
     site.call(0, "cluster/member/add", request).await
 }
@@ -152,70 +151,4 @@ async fn without_the_strict_check_a_removal_may_cost_the_quorum() {
     let follower = &site.members(leader).await[1 - leader];
     let left = site.call(leader, "cluster/member/remove", json!({"ID": follower["ID"]})).await;
     assert_eq!(left["members"].as_array().map(Vec::len), Some(2), "{left}");
-}
-
-#[tokio::test]
-async fn wrong_peer_urls_of_all_members_survive_a_restart_and_can_be_taken_back() {
-    let site = Site::new();
-    let list = site.cluster(2);
-    let start = || [0, 1].map(|member| site.start(member, &[&list]));
-    let assert_all_write = async || {
-        for member in 0..2 {
-            site.endpoint(member).put("key", "value").await;
-        }
-    };
-    let running = start();
-    for member in 0..2 {
-        site.ready(member).await;
-    }
-    let members = site.members(0).await;
-    let list_at = async |urls: [String; 2]| {
-        for (member, url) in members.iter().zip(urls) {
-            let request = json!({"ID": member["ID"], "peerURLs": [url]});
-            let answer = site.call(0, "cluster/member/update", request).await;
-            assert!(answer["members"].is_array(), "{answer}");
-            assert_all_write().await;
-        }
-    };
-    list_at([site.peer_url(0).replace("http", "https"), site.peer_url(3)]).await;
-    drop(running);
-    let _running = start();
-    assert_all_write().await;
-    list_at([site.peer_url(0), site.peer_url(1)]).await;
-    assert_eq!(site.members(1).await, members);
-}
-
-#[tokio::test]
-async fn a_member_with_a_wrong_listed_url_still_tells_its_peers_where_it_listens() {
-    let site = Site::new();
-    let flags = [&site.cluster(2), LENIENT];
-    let first = site.start(0, &flags);
-    let _second = site.serve(1, &flags).await;
-    let id = site.members(0).await[1]["ID"].clone();
-    site.call(0, "cluster/member/update", json!({"ID": id, "peerURLs": [site.peer_url(3)]})).await;
-    site.endpoint(1).put("key", "mistyped").await;
-    first.terminate().await;
-    fs::remove_file(site.place.path("m0.etcd/member/metastore/reached-urls")).expect("the hints");
-    let _first = site.start(0, &flags);
-    site.logged(0, "listening for members").await;
-    site.endpoint(1).put("key", "found").await;
-}
-
-#[tokio::test]
-async fn a_new_member_reaches_members_whose_listed_urls_are_wrong() {
-    let site = Site::new();
-    let flags = [&site.cluster(2), LENIENT];
-    let first = site.start(0, &flags);
-    let second = site.serve(1, &flags).await;
-    let id = site.members(0).await[1]["ID"].clone();
-    site.call(0, "cluster/member/update", json!({"ID": id, "peerURLs": [site.peer_url(3)]})).await;
-    site.endpoint(1).put("key", "moved").await;
-    drop(second);
-    let _second = site.serve(1, &flags).await;
-    add(&site, 2, false).await;
-    let _third = site.serve(2, &[&site.cluster(3), EXISTING]).await;
-    site.logged(2, &format!("\"url\":\"{}\"", site.peer_url(1))).await;
-    drop(first);
-    let put = async || site.endpoint(2).request(Method::PUT, "/key", "value").await.ok();
-    eventually("a write", async || put().await.filter(|reply| reply.status == 204)).await;
 }

@@ -77,6 +77,8 @@ fn head(dice: &mut Dice, known: Known, method: &str, path: &str) -> Vec<u8> {
         head.push_str(dice.word(&[
             "x-metastore-url: http://[::1]:7002\r\n",
             "x-metastore-url: http://\r\n",
+            "x-metastore-url: x\r\nx-metastore-url: http://[::1]:7002\r\n",
+            "x-metastore-to-url: http://[::1]:7001\r\n",
             "x-metastore-promises: 1 0 1 1\r\n",
             "x-metastore-promises: 18446744073709551615 1 18446744073709551615 1\r\n",
             "x-metastore-promises: x\r\n",

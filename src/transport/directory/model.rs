@@ -1,0 +1,304 @@
+//! Model in which members with real directories stop, move and get wrong URLs in the list.
+//!
+//! The model does what the streams and the surveys do, until they can find nobody more. Then the
+//! members of a running quorum must all have streams to each other. Raft is reduced to the list of members: a
+//! change needs a quorum, and a member that was away gets only the newest list, as from a snapshot.
+
+use std::{env, slice, sync::Arc};
+
+use rand::{RngExt, SeedableRng};
+use rand_chacha::ChaCha8Rng;
+
+use super::{Directory, KnownUrls};
+use crate::proto::{Identity, Member, Members};
+
+/// Number of walks for each size of the cluster, unless `ADDRESS_WALKS` names another.
+const WALKS: u64 = 100;
+
+/// Maximum number of walks that may be needed to miss an omitted part.
+const MAX_WALKS: u64 = 2000;
+
+/// Number of rounds in a walk.
+const ROUNDS: usize = 8;
+
+/// Action of an operator on one member.
+#[derive(Debug, Clone, Copy)]
+enum Action {
+    Stop,
+    Start,
+    /// Lists a URL that leads nowhere.
+    Mistype,
+    /// Lists a new URL, and then lets only that one lead to the member. It need not run, and if it
+    /// does, it goes on: a port mapping has changed.
+    MoveAsListed,
+    /// Restarts a running member at a new URL, which only its flags name.
+    MoveByFlags,
+}
+
+/// Part of the mechanism that a run leaves out, to show that the model misses it.
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Omitted {
+    Nothing,
+    FurtherAnnouncedUrls,
+    UrlOfStream,
+    Flags,
+    ReportsOfThirdMembers,
+    StoredCalls,
+    StoredSuggestions,
+}
+
+struct Machine {
+    id: u64,
+    /// The only URL that leads here.
+    url: String,
+    url_in_flags: String,
+    list: Arc<Members>,
+    /// Number of changes in `list`.
+    version: u32,
+    file: String,
+    /// `None` while the member is stopped.
+    directory: Option<Directory>,
+}
+
+struct World {
+    machines: Vec<Machine>,
+    omitted: Omitted,
+    /// Number of URLs so far.
+    urls: u32,
+}
+
+impl World {
+    fn new(size: u64, omitted: Omitted) -> Self {
+        let member =
+            |id| Member { id, peer_url: format!("http://first:{id}"), ..Member::default() };
+        let members = (1..=size).map(member).collect();
+        let list = Arc::new(Members { members, ..Members::default() });
+        let machine = |member: &Member| Machine {
+            id: member.id,
+            url: member.peer_url.clone(),
+            url_in_flags: member.peer_url.clone(),
+            list: Arc::clone(&list),
+            version: 0,
+            file: String::new(),
+            directory: None,
+        };
+        let mut world =
+            Self { machines: list.members.iter().map(machine).collect(), omitted, urls: 0 };
+        (0..world.machines.len()).for_each(|at| world.start(at));
+        world.settle();
+        world
+    }
+
+    fn running(&self) -> impl Iterator<Item = (&Machine, &Directory)> {
+        self.machines.iter().filter_map(|machine| Some((machine, machine.directory.as_ref()?)))
+    }
+
+    fn has_quorum(&self) -> bool {
+        2 * self.running().count() > self.machines.len()
+    }
+
+    fn new_url(&mut self) -> String {
+        self.urls += 1;
+        format!("http://later:{}", self.urls)
+    }
+
+    /// Carries out an action on the machine with this index. Returns whether it was possible.
+    fn act(&mut self, action: Action, at: usize) -> bool {
+        let runs = self.machines[at].directory.is_some();
+        match action {
+            Action::Stop if runs => self.stop(at),
+            Action::Start if !runs => self.start(at),
+            Action::Mistype if self.has_quorum() => drop(self.list_at_new_url(at)),
+            Action::MoveAsListed if self.has_quorum() => {
+                self.machines[at].url = self.list_at_new_url(at);
+            }
+            Action::MoveByFlags if runs && self.has_quorum() => {
+                self.stop(at);
+                self.machines[at].url = self.new_url();
+                self.machines[at].url_in_flags = self.machines[at].url.clone();
+                self.start(at);
+            }
+            _ => return false,
+        }
+        self.settle();
+        true
+    }
+
+    fn stop(&mut self, at: usize) {
+        let machine = &mut self.machines[at];
+        let mut known = machine.directory.take().expect("it runs").known_urls();
+        match self.omitted {
+            Omitted::StoredCalls => known.calls_at.clear(),
+            Omitted::StoredSuggestions => known.suggested.clear(),
+            _ => {}
+        }
+        machine.file = known.to_string();
+        self.break_streams();
+    }
+
+    /// Starts a member with a listener on all addresses, so that it claims whatever URL is listed.
+    fn start(&mut self, at: usize) {
+        let machine = &mut self.machines[at];
+        let identity = Identity { member_id: machine.id, ..Identity::default() };
+        let directory = Directory::new(identity, Arc::clone(&machine.list));
+        directory.set_own_url(machine.list.members[at].peer_url.clone());
+        directory.recall(&KnownUrls::parse(&machine.file));
+        if self.omitted != Omitted::Flags {
+            directory.suggest(machine.id, &machine.url_in_flags);
+        }
+        machine.directory = Some(directory);
+    }
+
+    /// Commits a change of the list, and returns the new URL.
+    fn list_at_new_url(&mut self, at: usize) -> String {
+        let url = self.new_url();
+        let (proposer, _) = self.running().next().expect("a quorum runs");
+        let mut list = Members::clone(&proposer.list);
+        list.members[at].peer_url.clone_from(&url);
+        self.apply(&Arc::new(list), proposer.version + 1);
+        url
+    }
+
+    fn apply(&mut self, list: &Arc<Members>, version: u32) {
+        for machine in self.machines.iter_mut().filter(|machine| machine.version < version) {
+            if let Some(directory) = &machine.directory {
+                directory.set(Arc::clone(list));
+                machine.list = Arc::clone(list);
+                machine.version = version;
+            }
+        }
+    }
+
+    /// Lets the members talk. One turn for each member carries a URL along any chain of them.
+    fn settle(&mut self) {
+        self.break_streams();
+        for _ in 0..self.machines.len() {
+            let is_last = self.lost().is_none();
+            for (machine, directory) in self.running() {
+                self.open_streams(machine.id, directory);
+                self.survey(machine.id, directory);
+            }
+            if is_last {
+                break;
+            }
+        }
+        let newest = self.running().map(|(machine, _)| machine).max_by_key(|it| it.version);
+        if let Some(newest) = newest.filter(|_| self.has_quorum() && self.lost().is_none()) {
+            self.apply(&Arc::clone(&newest.list), newest.version);
+        }
+    }
+
+    fn at_url(&self, url: &str) -> Option<&Directory> {
+        self.running().find(|(machine, _)| machine.url == url).map(|(_, directory)| directory)
+    }
+
+    fn break_streams(&self) {
+        for (_, directory) in self.running() {
+            for (peer, _) in directory.peers().iter().filter(|(_, url)| self.at_url(url).is_none())
+            {
+                directory.set_link(*peer, None);
+            }
+        }
+    }
+
+    fn announce(&self, id: u64, from: &Directory, to: &Directory) {
+        let count = if self.omitted == Omitted::FurtherAnnouncedUrls { 1 } else { usize::MAX };
+        to.hear_of(id, &Vec::from_iter(from.announced_urls().into_iter().take(count)));
+    }
+
+    fn open_streams(&self, id: u64, directory: &Directory) {
+        for (peer, _) in directory.peers().into_iter().filter(|it| directory.is_missing(it.0)) {
+            let urls = directory.peer_urls(peer);
+            let found = urls.iter().find_map(|url| Some((url, self.at_url(url)?)));
+            let Some((url, receiver)) = found else { continue };
+            self.announce(id, directory, receiver);
+            receiver.claim(id, &directory.own_url().expect("it is listed"));
+            let named = Some(url.clone()).filter(|_| self.omitted != Omitted::UrlOfStream);
+            receiver.note_stream_from(id, named, false);
+            directory.set_link(peer, Some(url));
+        }
+    }
+
+    /// Asks the peers for their reports, if one of them is missing.
+    fn survey(&self, id: u64, directory: &Directory) {
+        let peers = directory.peers();
+        if !peers.iter().any(|(peer, _)| directory.is_missing(*peer)) {
+            return;
+        }
+        for asked in peers.iter().filter_map(|(_, url)| self.at_url(url)) {
+            self.announce(id, directory, asked);
+            if self.omitted != Omitted::ReportsOfThirdMembers {
+                for (member, url) in asked.reached_urls() {
+                    directory.hear_of(member, slice::from_ref(&url));
+                }
+            }
+        }
+    }
+
+    /// Returns a running member, and another to which it has no stream.
+    fn lost(&self) -> Option<(u64, u64)> {
+        self.running().find_map(|(machine, directory)| {
+            let (peer, _) = self.running().find(|(peer, _)| directory.is_missing(peer.id))?;
+            Some((machine.id, peer.id))
+        })
+    }
+}
+
+/// Returns the actions of a round: some members stop, others start, and then URLs change.
+fn round(size: usize, random: &mut ChaCha8Rng) -> Vec<(Action, usize)> {
+    let mut actions = Vec::new();
+    for action in [Action::Stop, Action::Start] {
+        actions.extend((0..size).filter(|_| random.random_ratio(2, 3)).map(|at| (action, at)));
+    }
+    // Mostly of one member, because a wrong URL matters only after a move.
+    let mut at = random.random_range(0..size);
+    for _ in 0..random.random_range(0..4) {
+        let changes = [Action::Mistype, Action::MoveAsListed, Action::MoveByFlags];
+        actions.push((changes[random.random_range(0..changes.len())], at));
+        if random.random_ratio(1, 4) {
+            at = random.random_range(0..size);
+        }
+    }
+    actions
+}
+
+/// Returns the actions of a walk if it leads to a quorum whose members do not all reach each other.
+fn walk(size: usize, seed: u64, omitted: Omitted) -> Option<String> {
+    let mut random = ChaCha8Rng::seed_from_u64(seed);
+    let mut world = World::new(size as u64, omitted);
+    let mut trace = Vec::new();
+    for (action, at) in (0..ROUNDS).flat_map(|_| round(size, &mut random)) {
+        if world.act(action, at) {
+            trace.push(format!("{action:?} {}", at + 1));
+        }
+        if let Some((member, peer)) = world.lost().filter(|_| world.has_quorum()) {
+            return Some(format!("{member} of {size} has lost {peer}: {}", trace.join(", ")));
+        }
+    }
+    None
+}
+
+#[test]
+fn a_running_quorum_finds_itself_after_any_moves_and_wrong_urls() {
+    let walks = env::var("ADDRESS_WALKS").map_or(WALKS, |text| text.parse().expect("a number"));
+    for size in 2..=5 {
+        let failures =
+            Vec::from_iter((0..walks).filter_map(|seed| walk(size, seed, Omitted::Nothing)));
+        let shortest = failures.iter().min_by_key(|failure| failure.len());
+        assert_eq!(shortest, None, "{} walks fail", failures.len());
+    }
+}
+
+#[test]
+fn every_part_of_the_mechanism_is_needed() {
+    for omitted in [
+        Omitted::FurtherAnnouncedUrls,
+        Omitted::UrlOfStream,
+        Omitted::Flags,
+        Omitted::ReportsOfThirdMembers,
+        Omitted::StoredCalls,
+        Omitted::StoredSuggestions,
+    ] {
+        assert!((0..MAX_WALKS).any(|seed| walk(3, seed, omitted).is_some()), "{omitted:?}");
+    }
+}

@@ -1,0 +1,170 @@
+//! Members that move, and peer URLs that are wrong.
+
+use std::fs;
+
+use reqwest::Method;
+use serde_json::json;
+
+use crate::etcd_command_line::{
+    Running,
+    members::{EXISTING, LENIENT, add},
+    process::{eventually, free_port},
+    site::Site,
+    url,
+};
+
+fn new_url() -> String {
+    url("http", free_port())
+}
+
+async fn until_writable(site: &Site, member: usize) {
+    let put = async || site.endpoint(member).request(Method::PUT, "/key", "value").await.ok();
+    eventually("a write", async || put().await.filter(|reply| reply.status == 204)).await;
+}
+
+/// Lets a running member change its own listed URL.
+async fn list_at(site: &Site, member: usize, url: &str) {
+    until_writable(site, member).await;
+    let id = site.members(member).await[member]["ID"].clone();
+    let request = json!({"ID": id, "peerURLs": [url]});
+    let answer = site.call(member, "cluster/member/update", request).await;
+    assert!(answer["members"].is_array(), "{answer}");
+}
+
+async fn start_three(site: &Site) -> [Running; 3] {
+    let running = [0, 1, 2].map(|member| site.start(member, &[&site.cluster(3)]));
+    for member in 0..3 {
+        site.ready(member).await;
+    }
+    running
+}
+
+/// Starts a member with another listener. Its flags still advertise its first URL.
+fn start_at(site: &Site, member: usize, url: &str) -> Running {
+    site.start(member, &[&format!("--listen-peer-urls={url}")])
+}
+
+/// Waits until a member has stored a line of its URLs, which it does in the background.
+async fn until_stored(site: &Site, member: usize, is_awaited: impl Fn(&str) -> bool) {
+    let file = site.place.path(&format!("m{member}.etcd/member/metastore/reached-urls"));
+    let has_line = async || fs::read_to_string(&file).ok()?.lines().any(&is_awaited).then_some(());
+    eventually("the URL is stored", has_line).await;
+}
+
+#[tokio::test]
+async fn wrong_peer_urls_of_all_members_survive_a_restart_and_can_be_taken_back() {
+    let site = Site::new();
+    let list = site.cluster(2);
+    let start = || [0, 1].map(|member| site.start(member, &[&list]));
+    let assert_all_write = async || {
+        for member in 0..2 {
+            site.endpoint(member).put("key", "value").await;
+        }
+    };
+    let running = start();
+    for member in 0..2 {
+        site.ready(member).await;
+    }
+    let members = site.members(0).await;
+    let list_all_at = async |urls: [String; 2]| {
+        for (member, url) in members.iter().zip(urls) {
+            let request = json!({"ID": member["ID"], "peerURLs": [url]});
+            let answer = site.call(0, "cluster/member/update", request).await;
+            assert!(answer["members"].is_array(), "{answer}");
+            assert_all_write().await;
+        }
+    };
+    list_all_at([site.peer_url(0).replace("http", "https"), site.peer_url(3)]).await;
+    drop(running);
+    let _running = start();
+    assert_all_write().await;
+    list_all_at([site.peer_url(0), site.peer_url(1)]).await;
+    assert_eq!(site.members(1).await, members);
+}
+
+#[tokio::test]
+async fn a_member_with_a_wrong_listed_url_still_tells_its_peers_where_it_listens() {
+    let site = Site::new();
+    let flags = [&site.cluster(2), LENIENT];
+    let first = site.start(0, &flags);
+    let _second = site.serve(1, &flags).await;
+    list_at(&site, 1, &site.peer_url(3)).await;
+    site.endpoint(1).put("key", "mistyped").await;
+    first.terminate().await;
+    fs::remove_file(site.place.path("m0.etcd/member/metastore/reached-urls")).expect("the hints");
+    let _first = site.start(0, &flags);
+    site.logged(0, "listening for members").await;
+    site.endpoint(1).put("key", "found").await;
+}
+
+#[tokio::test]
+async fn a_new_member_reaches_members_whose_listed_urls_are_wrong() {
+    let site = Site::new();
+    let flags = [&site.cluster(2), LENIENT];
+    let first = site.start(0, &flags);
+    let second = site.serve(1, &flags).await;
+    list_at(&site, 1, &site.peer_url(3)).await;
+    site.endpoint(1).put("key", "moved").await;
+    drop(second);
+    let _second = site.serve(1, &flags).await;
+    add(&site, 2, false).await;
+    let _third = site.serve(2, &[&site.cluster(3), EXISTING]).await;
+    site.logged(2, &format!("\"url\":\"{}\"", site.peer_url(1))).await;
+    drop(first);
+    until_writable(&site, 2).await;
+}
+
+#[tokio::test]
+async fn a_peer_that_has_missed_a_move_finds_the_member_although_its_listed_url_is_wrong() {
+    let site = Site::new();
+    let [mover, absent, witness] = start_three(&site).await;
+    drop(absent);
+    let moved = new_url();
+    list_at(&site, 0, &moved).await;
+    drop(mover);
+    let mover = start_at(&site, 0, &moved);
+    list_at(&site, 0, &new_url()).await;
+    until_stored(&site, 0, |line| line.starts_with("called-by") && line.ends_with(&moved)).await;
+    until_writable(&site, 0).await;
+    drop((mover, witness));
+
+    let _running = (start_at(&site, 0, &moved), site.start(1, &[]));
+    until_writable(&site, 1).await;
+    list_at(&site, 0, &moved).await;
+}
+
+#[tokio::test]
+async fn a_member_that_moves_under_a_mistyped_url_is_found_at_the_one_in_its_flags() {
+    let site = Site::new();
+    let [mover, absent, _witness] = start_three(&site).await;
+    drop(absent);
+    list_at(&site, 0, &new_url()).await;
+    drop(mover);
+    let moved = new_url();
+    let listener = format!("--listen-peer-urls={moved}");
+    let advertised = format!("--initial-advertise-peer-urls={moved}");
+    let _mover = site.start(0, &[&listener, &advertised]);
+    until_writable(&site, 2).await;
+    list_at(&site, 0, &moved).await;
+}
+
+#[tokio::test]
+async fn two_members_that_have_missed_each_others_moves_meet_without_the_third() {
+    let site = Site::new();
+    let [first, second, witness] = start_three(&site).await;
+    let moved = [new_url(), new_url()];
+    drop(second);
+    list_at(&site, 0, &moved[0]).await;
+    drop(first);
+    let first = start_at(&site, 0, &moved[0]);
+    list_at(&site, 0, &new_url()).await;
+    drop(first);
+
+    let second = site.start(1, &[]);
+    list_at(&site, 1, &moved[1]).await;
+    until_stored(&site, 1, |line| line.ends_with(&moved[0])).await;
+    drop((second, witness));
+
+    let _running = [0, 1].map(|member| start_at(&site, member, &moved[member]));
+    until_writable(&site, 0).await;
+}
