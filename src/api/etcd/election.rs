@@ -10,7 +10,7 @@ use tonic::{Request, Response, Status};
 
 use super::{
     Etcd,
-    line::{self, created_at, end_of},
+    line::{self, end_of},
     status::Error,
 };
 use crate::{
@@ -115,9 +115,9 @@ impl Election for Etcd {
         let leader = request.into_inner().leader.ok_or_else(|| Status::unknown(MISSING_LEADER))?;
         // Resigning is idempotent: a client that no longer leads gets no error.
         let revision = u64::try_from(leader.rev).unwrap_or_default();
-        let deleted = etcd.delete_if(created_at(&leader.key, revision)).await;
-        let header = deleted.map_err(line::of_own_client)?;
-        Ok(Response::new(ResignResponse { header: Some(header) }))
+        let deleted = etcd.write(line::delete_if_created(&leader.key, revision)).await;
+        let (_, revision) = deleted.map_err(line::of_own_client)?;
+        Ok(Response::new(ResignResponse { header: Some(self.header(revision)) }))
     }
 }
 
@@ -135,8 +135,10 @@ impl Etcd {
         let revision = since(&leader)?;
         let LeaderKey { key, lease, .. } = leader;
         let put = PutRequest { key, value, lease, ..PutRequest::default() };
-        let written = self.put_if_created(put, revision).await?;
-        let revision = written.ok_or_else(|| Status::unknown(NOT_LEADER))?;
+        let (answer, revision) = self.write(line::put_if_created(put, revision)).await?;
+        if !answer.succeeded {
+            return Err(Status::unknown(NOT_LEADER));
+        }
         Ok(ProclaimResponse { header: Some(self.header(revision)) })
     }
 

@@ -1,15 +1,17 @@
 //! Queues of clients that wait for a lock or an election. The client with the oldest key below a
 //! name holds the lock or leads. A place in the queue is a key that is attached to the client's
 //! lease.
-//!
-//! A call that fails deletes the key that it has created, and that may take long. Its client may
-//! have repeated the call by then, at any member, and hold the lock by that very key. So a repeated
-//! call writes the key before it reports success, and the deletion spares a key that was written.
+
+mod entry;
+#[cfg(test)]
+mod model;
 
 use bytes::Bytes;
 use slog::debug;
 use tonic::{Code, Status};
 
+use self::entry::Confirmation;
+pub(super) use self::entry::{QueueEntry, delete_if_created, put_if_created};
 use super::{Etcd, MAX_TXN_OPS, checks, status};
 use crate::{
     machine::View,
@@ -17,12 +19,8 @@ use crate::{
         RevokeLease,
         command::Op,
         etcdserverpb::{
-            Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, ResponseHeader,
-            TxnRequest, TxnResponse,
-            compare::{CompareResult, CompareTarget, TargetUnion},
+            RangeRequest, TxnRequest, TxnResponse,
             range_request::{SortOrder, SortTarget},
-            request_op::Request,
-            response_op::Response,
         },
         mvccpb::KeyValue,
         outcome::Result as Is,
@@ -41,19 +39,6 @@ const LEAVE_TRIES: u32 = 5;
 /// Ids of the two watches of a waiting client: on the key before its own, and on its own key.
 const BEFORE: i64 = 0;
 const OWN: i64 = 1;
-
-/// Place in the queue.
-#[derive(Debug, Clone)]
-pub(super) struct QueueEntry {
-    /// Common prefix of all keys in the queue.
-    pub(super) prefix: Bytes,
-    pub(super) key: Bytes,
-    pub(super) lease: i64,
-    /// Create revision of the key, which determines the order of the queue.
-    pub(super) revision: u64,
-    /// The key as it was, if the lease already had this place; `None` when the place is new.
-    pub(super) found: Option<KeyValue>,
-}
 
 /// Resource that a call has taken, and releases when it fails.
 #[derive(Debug, Clone, Copy)]
@@ -106,32 +91,6 @@ pub(super) fn end_of(prefix: &[u8]) -> Bytes {
     end.into()
 }
 
-/// Returns a comparison that holds if the key was created at this revision. Revision 0 stands for a
-/// key that does not exist.
-pub(super) fn created_at(key: &Bytes, revision: u64) -> Compare {
-    Compare {
-        result: CompareResult::Equal.into(),
-        target: CompareTarget::Create.into(),
-        key: key.clone(),
-        target_union: Some(TargetUnion::CreateRevision(super::to_wire(revision))),
-        ..Compare::default()
-    }
-}
-
-/// Returns a comparison that holds if the key of a place was not written since its creation. Revisions
-/// are unique, so it fails for a later creation too.
-fn untouched(place: &QueueEntry) -> Compare {
-    Compare {
-        target: CompareTarget::Mod.into(),
-        target_union: Some(TargetUnion::ModRevision(super::to_wire(place.revision))),
-        ..created_at(&place.key, place.revision)
-    }
-}
-
-fn operation(request: Request) -> RequestOp {
-    RequestOp { request: Some(request) }
-}
-
 /// Returns an error of a lock or an election as etcd does. Its services for these are clients of
 /// their own server, so errors about permissions arrive with the code `Unknown`.
 pub(super) fn of_own_client(status: Status) -> Status {
@@ -158,26 +117,9 @@ impl Etcd {
     ) -> Result<QueueEntry, Status> {
         let prefix = prefix(name);
         let key = key(&prefix, lease);
-        let put = PutRequest { key: key.clone(), value, lease, ..PutRequest::default() };
-        let get = RangeRequest { key: key.clone(), ..RangeRequest::default() };
-        let request = TxnRequest {
-            compare: vec![created_at(&key, 0)],
-            success: vec![operation(Request::RequestPut(put))],
-            failure: vec![operation(Request::RequestRange(get))],
-        };
-        let (answer, revision) = self.write(request).await?;
-        let mut place = QueueEntry { prefix, key, lease, revision, found: None };
-        if !answer.succeeded {
-            let first = answer.responses.into_iter().next().and_then(|first| first.response);
-            let Some(Response::ResponseRange(mut range)) = first else {
-                return Err(status::unexpected(&first));
-            };
-            let kv =
-                range.kvs.pop().ok_or_else(|| status::unexpected(&"a key that is not there"))?;
-            place.revision = u64::try_from(kv.create_revision).unwrap_or_default();
-            place.found = Some(kv);
-        }
-        Ok(place)
+        let (answer, revision) = self.write(entry::create_or_get(&key, lease, value)).await?;
+        QueueEntry::new(prefix, key, lease, answer, revision)
+            .ok_or_else(|| status::unexpected(&"a key that is not there"))
     }
 
     /// Waits until this place is the first, and no earlier call can delete it any more. A `value`
@@ -193,26 +135,16 @@ impl Etcd {
             waited = self.until_first(place).await;
         }
         let waited = waited?;
-        let Some(found) = place.found.as_ref().filter(|_| waited != Waited::Gone) else {
+        let confirmation = place.confirmation(value).filter(|_| waited != Waited::Gone);
+        let Some(Confirmation { request, changes_value }) = confirmation else {
             return Ok(waited);
         };
-        let new_value = value.filter(|value| *value != found.value);
-        if found.version > 1 && new_value.is_none() {
-            return Ok(waited);
-        }
         // Users and roles may have changed during the wait. A write that changes nothing is the
         // member's own, and must not fail for that.
         let own = self.acting_for(self.requester.for_cleanup(self.handle()));
-        let writer = if new_value.is_some() { self } else { &own };
-        let put = PutRequest {
-            key: place.key.clone(),
-            ignore_lease: true,
-            ignore_value: new_value.is_none(),
-            value: new_value.unwrap_or_default(),
-            ..PutRequest::default()
-        };
-        let written = writer.put_if_created(put, place.revision).await?;
-        Ok(written.map_or(Waited::Gone, Waited::First))
+        let writer = if changes_value { self } else { &own };
+        let (answer, revision) = writer.write(request).await?;
+        Ok(if answer.succeeded { Waited::First(revision) } else { Waited::Gone })
     }
 
     async fn until_first(&self, place: &QueueEntry) -> Result<Waited, Status> {
@@ -238,7 +170,10 @@ impl Etcd {
             // The user may have lost its rights while the call waited. Its place must not outlive it.
             let etcd = self.acting_for(self.requester.for_cleanup(self.handle()));
             let left = match taken {
-                Taken::QueueEntry(place) => etcd.delete_if(untouched(place)).await.map(drop),
+                Taken::QueueEntry(place) => match place.cleanup() {
+                    Some(request) => etcd.write(request).await.map(drop),
+                    None => Ok(()),
+                },
                 Taken::Lease(id) => {
                     etcd.submit(Op::RevokeLease(RevokeLease { id })).await.map(drop)
                 }
@@ -254,34 +189,8 @@ impl Etcd {
         }
     }
 
-    /// Writes a key if it was created at this revision. Returns the store's revision after the write.
-    pub(super) async fn put_if_created(
-        &self,
-        put: PutRequest,
-        created: u64,
-    ) -> Result<Option<u64>, Status> {
-        let compare = vec![created_at(&put.key, created)];
-        let success = vec![operation(Request::RequestPut(put))];
-        let (answer, revision) =
-            self.write(TxnRequest { compare, success, failure: Vec::new() }).await?;
-        Ok(answer.succeeded.then_some(revision))
-    }
-
-    /// Deletes the key of a comparison, if that holds.
-    pub(super) async fn delete_if(&self, condition: Compare) -> Result<ResponseHeader, Status> {
-        let delete =
-            DeleteRangeRequest { key: condition.key.clone(), ..DeleteRangeRequest::default() };
-        let request = TxnRequest {
-            compare: vec![condition],
-            success: vec![operation(Request::RequestDeleteRange(delete))],
-            failure: Vec::new(),
-        };
-        let (_, revision) = self.write(request).await?;
-        Ok(self.header(revision))
-    }
-
     /// Submits a transaction. Also returns the store's revision after it.
-    async fn write(&self, request: TxnRequest) -> Result<(TxnResponse, u64), Status> {
+    pub(super) async fn write(&self, request: TxnRequest) -> Result<(TxnResponse, u64), Status> {
         checks::txn(&request, MAX_TXN_OPS)?;
         checks::size(&request, self.shared.limits.max_request_bytes)?;
         match self.submit(Op::Txn(request)).await? {

@@ -130,10 +130,7 @@ impl LockWait {
             (Ok(()), Some(Err(status))) => status,
             (Ok(()), None) => caller_gone(),
         };
-        // A place that existed before belongs to another call with this lease.
-        if place.found.is_none() {
-            self.etcd.leave(Taken::QueueEntry(&place)).await;
-        }
+        self.etcd.leave(Taken::QueueEntry(&place)).await;
         Err(status)
     }
 
