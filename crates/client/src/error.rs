@@ -56,7 +56,7 @@ pub struct Error {
 
 /// Remedies, by a part of the server's message. Clients of etcd rely on these texts too.
 const REMEDIES: &[(&str, &str)] = &[
-    ("no leader", "start enough members for a majority, or read with --stale"),
+    ("no leader", "see why with `metastore status`, or read with --stale"),
     ("read-only", "`metastore follow status` shows the role of the cluster"),
     ("standby", "`metastore follow status` shows the role of the cluster"),
     ("has been compacted", "name a later revision; `metastore log` shows the history that is left"),

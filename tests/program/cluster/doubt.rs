@@ -68,6 +68,8 @@ async fn status_names_the_doubt_and_fails() {
     let status = metastore(&["status", "--endpoints", cluster.http(2).url()]);
     let notes = String::from_utf8_lossy(&status.stderr);
     assert!(notes.contains("it is in doubt") && !notes.contains("member replace"), "{notes}");
+    let why = refusal(&["get", "key", "--timeout=1s", "--endpoints", cluster.http(2).url()]);
+    assert!(why.contains("`metastore status`") && !why.contains("start"), "{why}");
 }
 
 #[tokio::test]
