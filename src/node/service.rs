@@ -45,7 +45,7 @@ impl PeerService for Service {
     fn hello(&self) -> FoundingHello {
         let mut hello = self.lifecycle.ask(Lifecycle::hello);
         if let Some(Joined { directory, .. }) = self.joined() {
-            hello.reached_urls.extend(directory.reached_urls());
+            hello.reached_urls.extend(directory.peers());
             hello.is_leader = self.handle.leadership().leader_id == hello.member_id;
         }
         hello

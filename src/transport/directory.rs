@@ -273,9 +273,14 @@ impl Directory {
         let id = self.shared.identity.member_id;
         let claimed = self.own_url();
         let sources = self.shared.sources.lock();
-        let called = sources.addresses.values().filter_map(|address| address.calls_at.clone());
-        let in_flags = sources.addresses.get(&id).into_iter().flat_map(|own| own.suggested.clone());
-        let listed = sources.member(id).into_iter().flat_map(Member::peer_urls);
+        let called =
+            Vec::from_iter(sources.addresses.values().filter_map(|it| it.calls_at.clone()));
+        let listed = sources.member(id).map(Member::peer_urls).unwrap_or_default();
+        // Flags count only for a move that the list has begun. Otherwise a copy of this member's
+        // disk, started elsewhere to be read, would take its place.
+        let is_moving = !listed.iter().any(|url| called.contains(url));
+        let own = sources.addresses.get(&id).filter(|_| is_moving);
+        let in_flags = own.into_iter().flat_map(|own| own.suggested.clone());
         let urls = claimed.into_iter().chain(called).chain(in_flags).chain(listed);
         let mut seen = BTreeSet::new();
         urls.filter(|url| seen.insert(url.clone())).take(MAX_SUGGESTED).collect()

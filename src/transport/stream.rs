@@ -1,6 +1,9 @@
 //! Stream of raft messages to one peer, which reconnects after a failure.
 
-use std::{convert::Infallible, error::Error, io, iter, pin::pin, sync::Arc, time::Duration};
+use std::{
+    collections::VecDeque, convert::Infallible, error::Error, io, iter, pin::pin, sync::Arc,
+    time::Duration,
+};
 
 use axum::http::StatusCode;
 use bytes::{Bytes, BytesMut};
@@ -197,10 +200,18 @@ impl Lane {
         first: Option<String>,
     ) -> Option<(String, mpsc::Sender<Bytes>, Response)> {
         self.is_port_closed = false;
-        for url in first.into_iter().chain(self.context.directory.peer_urls(self.peer)) {
+        let known = self.context.directory.peer_urls(self.peer);
+        let mut last_reached = known.first().cloned();
+        let mut urls = VecDeque::from_iter(first.into_iter().chain(known));
+        while let Some(url) = urls.pop_front() {
             match self.connect(&url).await {
                 Ok((frames, response)) => return Some((url, frames, response)),
                 Err(failure) => self.refused(&url, &failure),
+            }
+            // A peer that has returned meanwhile must not wait for a timeout at each further guess.
+            let has_returned = self.called.has_changed().unwrap_or_default();
+            if let Some(again) = last_reached.take_if(|reached| has_returned && *reached != url) {
+                urls.push_front(again);
             }
         }
         // Without this stream the peer gets no heartbeat response, whatever the other one does.

@@ -216,12 +216,14 @@ impl Parts {
         let stored = read_known_urls(self.data_dir.root());
         running.directory.recall(&stored);
         self.set_own_reached_url(&running);
-        // All members may have moved at once. A wrong guess is harmless: see `Directory`.
+        // All members may have moved at once.
         for entry in self.config.cluster.iter().filter(|entry| entry.id != self.config.id) {
             running.directory.suggest(entry.id, &entry.url);
         }
-        for url in &self.config.addresses.advertised_peer_urls {
-            running.directory.suggest(self.config.id, url);
+        // Flags that are still those of the first start may lead to a new cluster with the same ids.
+        let advertised = &self.config.addresses.advertised_peer_urls;
+        if self.remembered_url().is_none_or(|first| !advertised.contains(&first)) {
+            advertised.iter().for_each(|url| running.directory.suggest(self.config.id, url));
         }
         let parts = Arc::clone(self);
         tokio::spawn(async move {

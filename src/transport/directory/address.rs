@@ -3,16 +3,17 @@
 //! The *listed* URLs, those in the replicated list of members, say where a member should be. They
 //! may be ahead of the member, which moves only at its next start, or they may be wrong. So the URL
 //! at which a member was last *reached* stays in use until it has answered at another one. No
-//! change of the list can then break a connection that works. Trying a wrong URL is harmless,
-//! because a member refuses requests that are meant for another.
+//! change of the list can then break a connection that works. A wrong URL gets no message,
+//! because a member refuses requests that are meant for another. But a cluster there with the same
+//! ids would stop as a rival, so URLs that a member has left must be forgotten.
 //!
 //! A member that has missed a move must learn the new URL although the list is wrong by then. The
 //! member that has moved cannot tell by itself which URL leads to it, because of wildcard listeners
 //! and NAT. So each stream names the URL at which it was opened, and a member *announces* all URLs
-//! that may be its own: those at which its peers call it, those in its flags, and the listed ones.
-//! If two members have lost each other, a third tells them where it has last reached each. All
-//! these URLs are stored as *suggestions*, and dropped when the member is reached. `model.rs`
-//! checks that this is enough, and that no part of it can be left out.
+//! that may be its own: those at which its peers call it, the listed ones, and during a move those
+//! in its flags. If two members have lost each other, a third tells them where it has last reached
+//! each. All these URLs are stored as *suggestions*, and dropped when the member is reached.
+//! `model.rs` checks that this is enough, and that no part of it can be left out.
 //!
 //! Plain text is the exception. Otherwise anybody who blocks a TLS port would get all messages in
 //! clear. A member that is listed with https is called without TLS only while both hold:

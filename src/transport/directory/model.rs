@@ -31,8 +31,8 @@ enum Action {
     /// Lists a new URL, and then lets only that one lead to the member. It need not run, and if it
     /// does, it goes on: a port mapping has changed.
     MoveAsListed,
-    /// Restarts a running member at a new URL, which only its flags name.
-    MoveByFlags,
+    /// Lists a URL that leads nowhere, and restarts the running member at one that its flags name.
+    MoveUnderTypo,
 }
 
 /// Part of the mechanism that a run leaves out, to show that the model misses it.
@@ -112,7 +112,8 @@ impl World {
             Action::MoveAsListed if self.has_quorum() => {
                 self.machines[at].url = self.list_at_new_url(at);
             }
-            Action::MoveByFlags if runs && self.has_quorum() => {
+            Action::MoveUnderTypo if runs && self.has_quorum() => {
+                self.list_at_new_url(at);
                 self.stop(at);
                 self.machines[at].url = self.new_url();
                 self.machines[at].url_in_flags = self.machines[at].url.clone();
@@ -228,11 +229,26 @@ impl World {
         for asked in peers.iter().filter_map(|(_, url)| self.at_url(url)) {
             self.announce(id, directory, asked);
             if self.omitted != Omitted::ReportsOfThirdMembers {
-                for (member, url) in asked.reached_urls() {
+                for (member, url) in asked.peers() {
                     directory.hear_of(member, slice::from_ref(&url));
                 }
             }
         }
+    }
+
+    /// Returns a former URL that is still in use, although all members run and are listed correctly.
+    fn stale_url(&self) -> Option<String> {
+        let is_listed = |machine: &Machine| {
+            machine.list.members.iter().all(|member| self.at_url(&member.peer_url).is_some())
+        };
+        let is_whole = self.machines.iter().all(is_listed);
+        let urls = self.running().filter(|_| is_whole).flat_map(|(_, directory)| {
+            let tried = directory.peers().into_iter().flat_map(|(id, _)| directory.peer_urls(id));
+            tried.chain(directory.announced_urls())
+        });
+        // A claim lasts until its member starts again.
+        let claims = Vec::from_iter(self.running().filter_map(|(_, it)| it.own_url()));
+        urls.into_iter().find(|url| self.at_url(url).is_none() && !claims.contains(url))
     }
 
     /// Returns a running member, and another to which it has no stream.
@@ -253,7 +269,7 @@ fn round(size: usize, random: &mut ChaCha8Rng) -> Vec<(Action, usize)> {
     // Mostly of one member, because a wrong URL matters only after a move.
     let mut at = random.random_range(0..size);
     for _ in 0..random.random_range(0..4) {
-        let changes = [Action::Mistype, Action::MoveAsListed, Action::MoveByFlags];
+        let changes = [Action::Mistype, Action::MoveAsListed, Action::MoveUnderTypo];
         actions.push((changes[random.random_range(0..changes.len())], at));
         if random.random_ratio(1, 4) {
             at = random.random_range(0..size);
@@ -262,7 +278,8 @@ fn round(size: usize, random: &mut ChaCha8Rng) -> Vec<(Action, usize)> {
     actions
 }
 
-/// Returns the actions of a walk if it leads to a quorum whose members do not all reach each other.
+/// Returns the actions of a walk if it leads to a quorum whose members do not all reach each other,
+/// or to a stale URL.
 fn walk(size: usize, seed: u64, omitted: Omitted) -> Option<String> {
     let mut random = ChaCha8Rng::seed_from_u64(seed);
     let mut world = World::new(size as u64, omitted);
@@ -273,6 +290,9 @@ fn walk(size: usize, seed: u64, omitted: Omitted) -> Option<String> {
         }
         if let Some((member, peer)) = world.lost().filter(|_| world.has_quorum()) {
             return Some(format!("{member} of {size} has lost {peer}: {}", trace.join(", ")));
+        }
+        if let Some(url) = world.stale_url() {
+            return Some(format!("{url} is not forgotten: {}", trace.join(", ")));
         }
     }
     None

@@ -4,11 +4,16 @@ use std::fs;
 
 use reqwest::Method;
 use serde_json::json;
+use tokio::{
+    io::{AsyncBufReadExt, BufReader},
+    net::TcpListener,
+    time::timeout,
+};
 
 use crate::etcd_command_line::{
     Running,
     members::{EXISTING, LENIENT, add},
-    process::{eventually, free_port},
+    process::{DEADLINE, eventually, free_port},
     site::Site,
     url,
 };
@@ -167,4 +172,50 @@ async fn two_members_that_have_missed_each_others_moves_meet_without_the_third()
 
     let _running = [0, 1].map(|member| start_at(&site, member, &moved[member]));
     until_writable(&site, 0).await;
+}
+
+/// Stands in for a stopped member, and returns the URLs that its next caller announces.
+async fn announced_to(site: &Site, member: usize) -> Vec<String> {
+    let address = site.peer_url(member).replace("http://", "");
+    let listener = TcpListener::bind(address).await.expect("a free port");
+    let mut urls = Vec::new();
+    // A member announces nothing before it runs.
+    while urls.is_empty() {
+        let accepted = timeout(DEADLINE, listener.accept()).await.expect("a caller");
+        let mut head = BufReader::new(accepted.expect("a connection").0).lines();
+        while let Some(line) = head.next_line().await.ok().flatten().filter(|it| !it.is_empty()) {
+            urls.extend(line.strip_prefix("x-metastore-url: ").map(str::to_owned));
+        }
+    }
+    urls
+}
+
+#[tokio::test]
+async fn flags_of_the_first_start_and_flags_of_a_copy_are_not_announced() {
+    let site = Site::new();
+    let start = |member| site.start(member, &[&site.cluster(2)]);
+    let (mover, peer) = (start(0), start(1));
+    site.ready(0).await;
+    let moved = new_url();
+    list_at(&site, 0, &moved).await;
+    drop(mover);
+    let mover = start_at(&site, 0, &moved);
+    until_stored(&site, 0, |line| line.starts_with("called-by") && line.ends_with(&moved)).await;
+    until_writable(&site, 0).await;
+    mover.terminate().await;
+    drop(peer);
+
+    let elsewhere = new_url();
+    let listener = format!("--listen-peer-urls={elsewhere}");
+    let copy = site.start(0, &[&listener, &format!("--initial-advertise-peer-urls={elsewhere}")]);
+    assert_eq!(announced_to(&site, 1).await, [moved.as_str()]);
+    drop(copy);
+
+    let (mover, peer) = (start_at(&site, 0, &moved), start(1));
+    let mistyped = new_url();
+    list_at(&site, 0, &mistyped).await;
+    mover.terminate().await;
+    drop(peer);
+    let _mover = start_at(&site, 0, &moved);
+    assert_eq!(announced_to(&site, 1).await, [mistyped, moved]);
 }
