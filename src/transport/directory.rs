@@ -90,6 +90,9 @@ struct Sources {
     unconfirmed: BTreeMap<u64, Member>,
     /// Has an entry for every applied member, including this one.
     addresses: BTreeMap<u64, Address>,
+    /// URL at which a peer has last opened a stream to this member. One for each peer would keep a
+    /// former URL alive for as long as any peer is down.
+    called_at: Option<String>,
 }
 
 impl Directory {
@@ -99,6 +102,7 @@ impl Directory {
             applied: Arc::default(),
             unconfirmed: BTreeMap::new(),
             addresses: BTreeMap::new(),
+            called_at: None,
         };
         let directory = Self {
             shared: Arc::new(DirectoryState {
@@ -273,15 +277,14 @@ impl Directory {
         let id = self.shared.identity.member_id;
         let claimed = self.own_url();
         let sources = self.shared.sources.lock();
-        let called =
-            Vec::from_iter(sources.addresses.values().filter_map(|it| it.calls_at.clone()));
+        let called_at = sources.called_at.clone();
         let listed = sources.member(id).map(Member::peer_urls).unwrap_or_default();
         // Flags count only for a move that the list has begun. Otherwise a copy of this member's
         // disk, started elsewhere to be read, would take its place.
-        let is_moving = !listed.iter().any(|url| called.contains(url));
+        let is_moving = called_at.as_ref().is_some_and(|url| !listed.contains(url));
         let own = sources.addresses.get(&id).filter(|_| is_moving);
         let in_flags = own.into_iter().flat_map(|own| own.suggested.clone());
-        let urls = claimed.into_iter().chain(called).chain(in_flags).chain(listed);
+        let urls = claimed.into_iter().chain(called_at).chain(in_flags).chain(listed);
         let mut seen = BTreeSet::new();
         urls.filter(|url| seen.insert(url.clone())).take(MAX_SUGGESTED).collect()
     }
@@ -302,6 +305,16 @@ impl Directory {
         let blank = Address::default();
         let address = sources.addresses.get(&id).unwrap_or(&blank);
         address.urls(listed, sources.unconfirmed.get(&id), accepts_plain)
+    }
+
+    /// Returns the [`peer_urls`](Self::peer_urls) of a peer that has just opened a stream. It is most
+    /// likely where it claims to be.
+    pub(super) fn urls_of_caller(&self, id: u64) -> Vec<String> {
+        let mut urls = self.peer_urls(id);
+        let sources = self.shared.sources.lock();
+        let claimed = sources.addresses.get(&id).and_then(|address| address.claimed.as_ref());
+        urls.sort_by_key(|url| Some(url) != claimed);
+        urls
     }
 
     /// Returns the listed URLs to which a stream that is open at `url` should move once the member
@@ -333,10 +346,10 @@ impl Directory {
 
     /// Returns what the next start needs to know, because the listed URLs may all be wrong.
     pub(crate) fn known_urls(&self) -> KnownUrls {
-        let mut known = KnownUrls::default();
-        for (id, address) in &self.shared.sources.lock().addresses {
+        let sources = self.shared.sources.lock();
+        let mut known = KnownUrls { called_at: sources.called_at.clone(), ..KnownUrls::default() };
+        for (id, address) in &sources.addresses {
             known.reached.extend(address.reached.clone().map(|url| (*id, url)));
-            known.calls_at.extend(address.calls_at.clone().map(|url| (*id, url)));
             // This member's own suggestions come from its flags, and must go when those change.
             if *id != self.shared.identity.member_id {
                 known.suggested.extend(address.further_urls().rev().map(|url| (*id, url.clone())));
@@ -351,9 +364,8 @@ impl Directory {
             self.set_reached_url(*id, url.clone());
         }
         let mut sources = self.shared.sources.lock();
-        for (id, url) in &known.calls_at {
-            sources.address(*id).calls_at.get_or_insert_with(|| url.clone());
-        }
+        // A peer may have called already.
+        sources.called_at = sources.called_at.take().or_else(|| known.called_at.clone());
         for (id, url) in known.suggested.iter().filter(|(id, _)| self.is_missing(*id)) {
             sources.address(*id).suggest(url);
         }
@@ -401,9 +413,8 @@ impl Directory {
     /// Records how a peer has opened its stream to this member. Earlier versions name no `url`.
     pub(super) fn note_stream_from(&self, peer: u64, url: Option<String>, has_tls: bool) {
         let mut sources = self.shared.sources.lock();
-        let address = sources.address(peer);
-        address.calls_at = url;
-        address.calls_with_tls = has_tls;
+        sources.called_at = url;
+        sources.address(peer).calls_with_tls = has_tls;
         drop(sources);
         self.shared.learned.notify_one();
         self.shared.calls.lock().entry(peer).or_default().send_replace(());

@@ -201,7 +201,7 @@ impl Lane {
     ) -> Option<(String, mpsc::Sender<Bytes>, Response)> {
         self.is_port_closed = false;
         let known = self.context.directory.peer_urls(self.peer);
-        let mut last_reached = known.first().cloned();
+        let mut has_restarted = false;
         let mut urls = VecDeque::from_iter(first.into_iter().chain(known));
         while let Some(url) = urls.pop_front() {
             match self.connect(&url).await {
@@ -209,9 +209,10 @@ impl Lane {
                 Err(failure) => self.refused(&url, &failure),
             }
             // A peer that has returned meanwhile must not wait for a timeout at each further guess.
-            let has_returned = self.called.has_changed().unwrap_or_default();
-            if let Some(again) = last_reached.take_if(|reached| has_returned && *reached != url) {
-                urls.push_front(again);
+            // Only once, so that a peer whose streams keep breaking cannot hide the last URLs.
+            if !has_restarted && self.called.has_changed().unwrap_or_default() {
+                has_restarted = true;
+                urls = self.context.directory.urls_of_caller(self.peer).into();
             }
         }
         // Without this stream the peer gets no heartbeat response, whatever the other one does.

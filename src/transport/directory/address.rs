@@ -5,12 +5,12 @@
 //! at which a member was last *reached* stays in use until it has answered at another one. No
 //! change of the list can then break a connection that works. A wrong URL gets no message,
 //! because a member refuses requests that are meant for another. But a cluster there with the same
-//! ids would stop as a rival, so URLs that a member has left must be forgotten.
+//! ids would stop as a rival, so a member must not spread a URL that it has left.
 //!
 //! A member that has missed a move must learn the new URL although the list is wrong by then. The
 //! member that has moved cannot tell by itself which URL leads to it, because of wildcard listeners
 //! and NAT. So each stream names the URL at which it was opened, and a member *announces* all URLs
-//! that may be its own: those at which its peers call it, the listed ones, and during a move those
+//! that may be its own: the one at which it was last called, the listed ones, and during a move those
 //! in its flags. If two members have lost each other, a third tells them where it has last reached
 //! each. All these URLs are stored as *suggestions*, and dropped when the member is reached.
 //! `model.rs` checks that this is enough, and that no part of it can be left out.
@@ -37,8 +37,6 @@ pub(super) struct Address {
     /// URLs from flags, from peers and from earlier lists, the newest first, until the member is
     /// reached.
     pub suggested: Vec<String>,
-    /// URL of this member at which the other one has last opened a stream.
-    pub calls_at: Option<String>,
     /// Whether the member's last stream to this one used TLS.
     pub calls_with_tls: bool,
 }

@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, fmt};
 
 use crate::config::normalize_url;
 
-const CALLS_AT: &str = "called-by";
+const CALLED_AT: &str = "called-at";
 const SUGGESTED: &str = "suggested";
 
 /// Knowledge of the members' addresses beside the list of members.
@@ -15,8 +15,8 @@ const SUGGESTED: &str = "suggested";
 pub struct KnownUrls {
     /// URL at which each member was last reached, including this one.
     pub reached: BTreeMap<u64, String>,
-    /// URL at which each peer has last reached this member.
-    pub calls_at: BTreeMap<u64, String>,
+    /// URL at which a peer has last reached this member.
+    pub called_at: Option<String>,
     /// Further URLs of peers that are not reached, the oldest first.
     pub suggested: Vec<(u64, String)>,
 }
@@ -28,8 +28,8 @@ impl KnownUrls {
         let mut known = Self::default();
         for line in text.lines() {
             match *Vec::from_iter(line.split_ascii_whitespace()) {
+                [CALLED_AT, url] => known.called_at = normalize_url(url).ok().or(known.called_at),
                 [id, url] => known.reached.extend(entry(id, url)),
-                [CALLS_AT, id, url] => known.calls_at.extend(entry(id, url)),
                 [SUGGESTED, id, url] => known.suggested.extend(entry(id, url)),
                 _ => {}
             }
@@ -41,7 +41,7 @@ impl KnownUrls {
 impl fmt::Display for KnownUrls {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.reached.iter().try_for_each(|(id, url)| writeln!(f, "{id} {url}"))?;
-        self.calls_at.iter().try_for_each(|(id, url)| writeln!(f, "{CALLS_AT} {id} {url}"))?;
+        self.called_at.iter().try_for_each(|url| writeln!(f, "{CALLED_AT} {url}"))?;
         self.suggested.iter().try_for_each(|(id, url)| writeln!(f, "{SUGGESTED} {id} {url}"))
     }
 }
@@ -50,6 +50,7 @@ impl fmt::Display for KnownUrls {
 mod tests {
     use proptest::{
         collection::{btree_map, vec},
+        option,
         prelude::*,
     };
 
@@ -59,10 +60,10 @@ mod tests {
 
     #[test]
     fn the_lines_keep_their_form() {
-        let text = "1 http://a:1\ncalled-by 2 http://b:2\nsuggested 3 https://c:3\n";
+        let text = "1 http://a:1\ncalled-at http://b:2\nsuggested 3 https://c:3\n";
         let known = KnownUrls {
             reached: BTreeMap::from([(1, "http://a:1".to_owned())]),
-            calls_at: BTreeMap::from([(2, "http://b:2".to_owned())]),
+            called_at: Some("http://b:2".to_owned()),
             suggested: vec![(3, "https://c:3".to_owned())],
         };
         assert_eq!(known.to_string(), text);
@@ -75,11 +76,11 @@ mod tests {
         #[test]
         fn a_damaged_line_affects_no_other(
             reached in btree_map(any::<u64>(), URL, 0..4),
-            calls_at in btree_map(any::<u64>(), URL, 0..4),
+            called_at in option::of(URL),
             suggested in vec((any::<u64>(), URL), 0..4),
-            damage in "(called-by |suggested )?[0-9a-z :/é\\x00]{0,12}",
+            damage in "(called-at |suggested )?[0-9a-z :/é\\x00]{0,12}",
         ) {
-            let known = KnownUrls { reached, calls_at, suggested };
+            let known = KnownUrls { reached, called_at, suggested };
             prop_assert_eq!(KnownUrls::parse(&format!("{damage}\n{known}{damage}")), known);
         }
     }

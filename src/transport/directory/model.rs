@@ -43,7 +43,7 @@ enum Omitted {
     UrlOfStream,
     Flags,
     ReportsOfThirdMembers,
-    StoredCalls,
+    StoredCall,
     StoredSuggestions,
 }
 
@@ -129,7 +129,7 @@ impl World {
         let machine = &mut self.machines[at];
         let mut known = machine.directory.take().expect("it runs").known_urls();
         match self.omitted {
-            Omitted::StoredCalls => known.calls_at.clear(),
+            Omitted::StoredCall => known.called_at = None,
             Omitted::StoredSuggestions => known.suggested.clear(),
             _ => {}
         }
@@ -236,19 +236,20 @@ impl World {
         }
     }
 
-    /// Returns a former URL that is still in use, although all members run and are listed correctly.
+    /// Returns a former URL of a member that is still in use, although the member is listed correctly
+    /// and a peer reaches it.
     fn stale_url(&self) -> Option<String> {
-        let is_listed = |machine: &Machine| {
-            machine.list.members.iter().all(|member| self.at_url(&member.peer_url).is_some())
-        };
-        let is_whole = self.machines.iter().all(is_listed);
-        let urls = self.running().filter(|_| is_whole).flat_map(|(_, directory)| {
-            let tried = directory.peers().into_iter().flat_map(|(id, _)| directory.peer_urls(id));
-            tried.chain(directory.announced_urls())
-        });
-        // A claim lasts until its member starts again.
-        let claims = Vec::from_iter(self.running().filter_map(|(_, it)| it.own_url()));
-        urls.into_iter().find(|url| self.at_url(url).is_none() && !claims.contains(url))
+        self.running().find_map(|(machine, own)| {
+            let is_listed = machine.list.members.iter().any(|it| it.peer_url == machine.url);
+            let peers = self.running().map(|(_, directory)| directory);
+            let peers = peers.filter(|peer| peer.connected_for(machine.id).is_some());
+            let tried = Vec::from_iter(peers.flat_map(|peer| peer.peer_urls(machine.id)));
+            // A claim lasts until its member starts again.
+            let is_stale =
+                |url: &String| *url != machine.url && own.own_url().as_ref() != Some(url);
+            let is_settled = is_listed && !tried.is_empty() && self.has_quorum();
+            tried.into_iter().chain(own.announced_urls()).find(is_stale).filter(|_| is_settled)
+        })
     }
 
     /// Returns a running member, and another to which it has no stream.
@@ -316,7 +317,7 @@ fn every_part_of_the_mechanism_is_needed() {
         Omitted::UrlOfStream,
         Omitted::Flags,
         Omitted::ReportsOfThirdMembers,
-        Omitted::StoredCalls,
+        Omitted::StoredCall,
         Omitted::StoredSuggestions,
     ] {
         assert!((0..MAX_WALKS).any(|seed| walk(3, seed, omitted).is_some()), "{omitted:?}");

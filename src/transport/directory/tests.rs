@@ -156,16 +156,22 @@ fn hints_are_bounded_and_kept_only_for_peers_until_they_are_reached() {
 }
 
 #[test]
-fn a_former_url_is_announced_only_until_all_peers_have_left_it_or_are_removed() {
+fn flags_are_announced_only_while_peers_call_at_an_unlisted_url() {
     let directory = directory();
-    let call = |peer, url: &str| directory.note_stream_from(peer, Some(url.to_owned()), false);
-    call(2, "http://former:1");
-    call(3, "http://former:1");
-    call(2, "http://h:1");
-    assert_eq!(directory.announced_urls(), ["http://h:1", "http://former:1"]);
+    directory.suggest(1, "http://flags:1");
+    assert_eq!(directory.announced_urls(), ["http://h:1"], "a disk of an earlier version");
+    directory.note_stream_from(3, Some("http://former:1".to_owned()), false);
+    assert_eq!(directory.announced_urls(), ["http://h:1", "http://former:1", "http://flags:1"]);
     let stored = directory.known_urls();
-    directory.set(Arc::new(members(vec![member(1, 11), member(2, 22)], vec![3, 9])));
-    assert_eq!(directory.announced_urls(), ["http://h:1"]);
+    directory.note_stream_from(2, Some("http://h:1".to_owned()), false);
     directory.recall(&stored);
     assert_eq!(directory.announced_urls(), ["http://h:1"]);
+}
+
+#[test]
+fn a_caller_is_looked_for_where_it_claims_to_be() {
+    let directory = directory();
+    directory.suggest(2, "http://guess:2");
+    directory.claim(2, "http://new:2");
+    assert_eq!(directory.urls_of_caller(2), ["http://new:2", "http://h:2", "http://guess:2"]);
 }

@@ -129,7 +129,7 @@ async fn a_peer_that_has_missed_a_move_finds_the_member_although_its_listed_url_
     drop(mover);
     let mover = start_at(&site, 0, &moved);
     list_at(&site, 0, &new_url()).await;
-    until_stored(&site, 0, |line| line.starts_with("called-by") && line.ends_with(&moved)).await;
+    until_stored(&site, 0, |line| line == format!("called-at {moved}")).await;
     until_writable(&site, 0).await;
     drop((mover, witness));
 
@@ -143,6 +143,7 @@ async fn a_member_that_moves_under_a_mistyped_url_is_found_at_the_one_in_its_fla
     let site = Site::new();
     let [mover, absent, _witness] = start_three(&site).await;
     drop(absent);
+    until_stored(&site, 0, |line| line.starts_with("called-at")).await;
     list_at(&site, 0, &new_url()).await;
     drop(mover);
     let moved = new_url();
@@ -200,7 +201,7 @@ async fn flags_of_the_first_start_and_flags_of_a_copy_are_not_announced() {
     list_at(&site, 0, &moved).await;
     drop(mover);
     let mover = start_at(&site, 0, &moved);
-    until_stored(&site, 0, |line| line.starts_with("called-by") && line.ends_with(&moved)).await;
+    until_stored(&site, 0, |line| line == format!("called-at {moved}")).await;
     until_writable(&site, 0).await;
     mover.terminate().await;
     drop(peer);
