@@ -307,13 +307,14 @@ impl Directory {
         address.urls(listed, sources.unconfirmed.get(&id), accepts_plain)
     }
 
-    /// Returns the [`peer_urls`](Self::peer_urls) of a peer that has just opened a stream. It is most
-    /// likely where it claims to be.
-    pub(super) fn urls_of_caller(&self, id: u64) -> Vec<String> {
+    /// Returns the [`peer_urls`](Self::peer_urls) of a peer that has opened a stream during the
+    /// attempt at `failed`. It is most likely where it was last reached, or where it claims to be.
+    pub(super) fn urls_of_caller(&self, id: u64, failed: &str) -> Vec<String> {
         let mut urls = self.peer_urls(id);
         let sources = self.shared.sources.lock();
-        let claimed = sources.addresses.get(&id).and_then(|address| address.claimed.as_ref());
-        urls.sort_by_key(|url| Some(url) != claimed);
+        let claimed = sources.addresses.get(&id).and_then(|address| address.claimed.as_deref());
+        let likely = [sources.reached(id), claimed];
+        urls.sort_by_key(|url| (!likely.contains(&Some(url)), url == failed));
         urls
     }
 

@@ -212,7 +212,7 @@ impl Lane {
             // Only once, so that a peer whose streams keep breaking cannot hide the last URLs.
             if !has_restarted && self.called.has_changed().unwrap_or_default() {
                 has_restarted = true;
-                urls = self.context.directory.urls_of_caller(self.peer).into();
+                urls = self.context.directory.urls_of_caller(self.peer, &url).into();
             }
         }
         // Without this stream the peer gets no heartbeat response, whatever the other one does.

@@ -169,9 +169,13 @@ fn flags_are_announced_only_while_peers_call_at_an_unlisted_url() {
 }
 
 #[test]
-fn a_caller_is_looked_for_where_it_claims_to_be() {
+fn a_caller_is_looked_for_at_its_last_url_and_its_claim_before_any_guess() {
+    let [last, claim, guess] = ["http://h:2", "http://claim:2", "http://guess:2"];
     let directory = directory();
-    directory.suggest(2, "http://guess:2");
-    directory.claim(2, "http://new:2");
-    assert_eq!(directory.urls_of_caller(2), ["http://new:2", "http://h:2", "http://guess:2"]);
+    list_at(&directory, guess);
+    directory.claim(2, claim);
+    assert_eq!(directory.urls_of_caller(2, last), [claim, last, guess]);
+    for failed in [claim, guess] {
+        assert_eq!(directory.urls_of_caller(2, failed), [last, claim, guess]);
+    }
 }
