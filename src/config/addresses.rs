@@ -46,6 +46,11 @@ impl Addresses {
         self.listeners.iter().filter(|listener| listener.purpose == purpose).cloned().collect()
     }
 
+    /// Returns whether the peer URL decides where the member listens, at least on which port.
+    pub fn follows_peer_url(&self) -> bool {
+        self.peer_port.is_none() && self.listeners_for(Purpose::Peers).is_empty()
+    }
+
     /// Returns the host and the port on which a member with this peer URL listens.
     pub fn listener(&self, peer_url: &str) -> (String, u16) {
         let (host, port) = split_url(peer_url);

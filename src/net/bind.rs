@@ -20,7 +20,10 @@ use tokio::time::sleep;
 
 use super::stream::Stream;
 use crate::{
-    config::{Addresses, ListenAddress, Listener, Purpose, Security, is_unspecified, socket_path},
+    config::{
+        Addresses, ListenAddress, Listener, Purpose, Security, is_unspecified, socket_path,
+        url_like,
+    },
     error::Fatal,
 };
 
@@ -262,6 +265,21 @@ impl Sockets {
             Bound::Tcp(socket) => Some((socket.local_addr().ok()?.to_string(), *security)),
             Bound::Unix(file, _) => Some((file.0.display().to_string(), *security)),
         })
+    }
+
+    /// Returns the URL of each TCP socket. One that is not for a single scheme gets that of `url`.
+    pub fn tcp_urls(&self, url: &str) -> Vec<String> {
+        let url_of = |(socket, security): &(Bound, Option<Security>)| {
+            let Bound::Tcp(socket) = socket else { return None };
+            let scheme = match security {
+                Some(Security::Plain) => "http://",
+                Some(Security::Tls) => "https://",
+                Some(Security::Both) | None => url,
+            };
+            let address = socket.local_addr().ok()?;
+            Some(url_like(scheme, &address.ip().to_string(), address.port()))
+        };
+        self.0.iter().filter_map(url_of).collect()
     }
 
     /// Returns whether there are TCP sockets, and all have loopback addresses.

@@ -69,7 +69,7 @@ mod waiters;
 mod watch;
 
 use std::{
-    sync::{Arc, atomic::AtomicBool},
+    sync::{Arc, OnceLock, atomic::AtomicBool},
     thread::JoinHandle,
     time::{Duration, Instant},
 };
@@ -123,6 +123,7 @@ use service::Service;
 use start::{
     disk::Disk,
     driver::Driver,
+    peer_port::PeerPort,
     surveys::{FIRST_TIMEOUT, Surveyor},
 };
 use tokens::Tokens;
@@ -165,6 +166,8 @@ pub(crate) struct Parts {
     admissions: Arc<AdmissionDesk>,
     /// Accepts the connections of peers, with or without TLS.
     acceptor: Acceptor,
+    /// Set once this member listens for peers.
+    peer_port: OnceLock<PeerPort>,
     /// Stops the raft task, and after it the threads.
     stop: CancellationToken,
     /// Ends the network tasks.
@@ -239,6 +242,7 @@ impl Node {
             logger,
             lifecycle: Arc::new(lifecycle),
             acceptor,
+            peer_port: OnceLock::new(),
             stop: CancellationToken::new(),
             cancel: CancellationToken::new(),
             threads: Mutex::default(),
@@ -382,7 +386,8 @@ impl Parts {
         members: Option<&Members>,
     ) -> Result<(), Fatal> {
         let own = members.and_then(|members| machine::member(members, self.config.id));
-        self.choose_tls(url, own.map_or(url, |own| &own.peer_url))?;
+        let known = own.map_or(url, |own| &own.peer_url);
+        self.choose_tls(url, known)?;
         self.warn_of_loopback(&sockets, url);
         let _first_counts = self.lifecycle.own_url.set(url.to_owned());
         let timing = self.timing();
@@ -399,14 +404,15 @@ impl Parts {
             shutdown: self.cancel.clone(),
             logger: self.logger.clone(),
         };
-        let router = server::router(service, self.client.clone(), options);
-        let places = listener::ConnectionLimits::allowed().peers;
-        let timeouts = listener::Timeouts::default();
-        let cancel = self.cancel.clone();
         let resets = self.metrics.http2_stream_resets.clone();
-        let reports = listener::Reports::new(self.logger.clone(), resets);
-        let acceptor = self.acceptor.clone();
-        listener::serve_with(acceptor, sockets, router, places, timeouts, cancel, reports)?;
+        let port = PeerPort {
+            router: server::router(service, self.client.clone(), options),
+            acceptor: self.acceptor.clone(),
+            reports: listener::Reports::new(self.logger.clone(), resets),
+            socket_urls: sockets.tcp_urls(&self.url_in_use(url, known)),
+            logger: self.logger.clone(),
+        };
+        self.peer_port.get_or_init(|| port).serve(sockets, self.cancel.clone())?;
         match self.config.addresses.listener(url) {
             (host, port) if self.config.addresses.peer_host.is_some() => {
                 slog::info!(

@@ -12,11 +12,12 @@ mod address;
 mod known_urls;
 #[cfg(test)]
 mod model;
+mod moving;
 #[cfg(test)]
 mod tests;
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -69,6 +70,8 @@ struct DirectoryState {
     links: Mutex<BTreeMap<u64, Instant>>,
     /// Notified when the result of `known_urls` may have changed.
     learned: Notify,
+    /// URL that this member had before its move, while a peer may need it.
+    former_url: watch::Sender<Option<String>>,
     /// This member's durable term.
     term: watch::Sender<u64>,
     // Needs a lock, because the raft task sets it and connection tasks compare with it. Held for
@@ -111,6 +114,7 @@ impl Directory {
                 merged: watch::Sender::default(),
                 links: Mutex::default(),
                 learned: Notify::new(),
+                former_url: watch::Sender::new(None),
                 term: watch::Sender::new(0),
                 word: Mutex::default(),
                 traffic: Traffic::default(),
@@ -190,6 +194,7 @@ impl Directory {
         sources.unconfirmed.retain(|id, unconfirmed| is_news(&applied, *id, &unconfirmed.peer_url));
         sources.applied = applied;
         sources.forget_removed();
+        self.review_former_url(&sources);
         self.publish(&sources);
         self.shared.learned.notify_one();
     }
@@ -217,7 +222,7 @@ impl Directory {
         }
     }
 
-    /// Adds a URL from this member's flags at which a member, even this one, may be found.
+    /// Adds a URL from this member's flags or sockets at which a member, even this one, may be found.
     pub fn suggest(&self, id: u64, peer_url: &str) {
         self.shared.sources.lock().address(id).suggest(peer_url);
     }
@@ -269,24 +274,6 @@ impl Directory {
         let sources = self.shared.sources.lock();
         let claimed = sources.addresses.get(&id).and_then(|address| address.claimed.clone());
         claimed.or_else(|| sources.member(id).map(|member| member.peer_url.clone()))
-    }
-
-    /// Returns the URLs that this member announces to its peers. The first is
-    /// [`own_url`](Self::own_url), which is the only one that earlier versions read.
-    pub(super) fn announced_urls(&self) -> Vec<String> {
-        let id = self.shared.identity.member_id;
-        let claimed = self.own_url();
-        let sources = self.shared.sources.lock();
-        let called_at = sources.called_at.clone();
-        let listed = sources.member(id).map(Member::peer_urls).unwrap_or_default();
-        // Flags count only for a move that the list has begun. Otherwise a copy of this member's
-        // disk, started elsewhere to be read, would take its place.
-        let is_moving = called_at.as_ref().is_some_and(|url| !listed.contains(url));
-        let own = sources.addresses.get(&id).filter(|_| is_moving);
-        let in_flags = own.into_iter().flat_map(|own| own.suggested.clone());
-        let urls = claimed.into_iter().chain(called_at).chain(in_flags).chain(listed);
-        let mut seen = BTreeSet::new();
-        urls.filter(|url| seen.insert(url.clone())).take(MAX_SUGGESTED).collect()
     }
 
     /// Returns the URL at which a member is reached now, if the member is known. All calls to a
@@ -348,10 +335,10 @@ impl Directory {
     /// Returns what the next start needs to know, because the listed URLs may all be wrong.
     pub(crate) fn known_urls(&self) -> KnownUrls {
         let sources = self.shared.sources.lock();
-        let mut known = KnownUrls { called_at: sources.called_at.clone(), ..KnownUrls::default() };
+        let mut known = KnownUrls { called_at: self.called_at(&sources), ..KnownUrls::default() };
         for (id, address) in &sources.addresses {
             known.reached.extend(address.reached.clone().map(|url| (*id, url)));
-            // This member's own suggestions come from its flags, and must go when those change.
+            // This member's own suggestions are valid only for this start.
             if *id != self.shared.identity.member_id {
                 known.suggested.extend(address.further_urls().rev().map(|url| (*id, url.clone())));
             }
@@ -402,9 +389,7 @@ impl Directory {
         };
         self.shared.links.lock().insert(peer, Instant::now());
         // Guesses would only delay later attempts to connect.
-        if find(&sources.applied, peer).is_some() {
-            sources.unconfirmed.remove(&peer);
-        }
+        sources.forget_reported_url(peer);
         let address = sources.address(peer);
         address.suggested.clear();
         address.reached = Some(url.to_owned());
@@ -413,9 +398,14 @@ impl Directory {
 
     /// Records how a peer has opened its stream to this member. Earlier versions name no `url`.
     pub(super) fn note_stream_from(&self, peer: u64, url: Option<String>, has_tls: bool) {
+        let own_url = self.own_url();
         let mut sources = self.shared.sources.lock();
+        let address = sources.address(peer);
+        address.calls_at = url.clone().or(own_url);
+        address.calls_with_tls = has_tls;
         sources.called_at = url;
-        sources.address(peer).calls_with_tls = has_tls;
+        sources.forget_reported_url(self.shared.identity.member_id);
+        self.review_former_url(&sources);
         drop(sources);
         self.shared.learned.notify_one();
         self.shared.calls.lock().entry(peer).or_default().send_replace(());
@@ -472,6 +462,13 @@ impl Sources {
 
     fn forget_removed(&mut self) {
         self.addresses.retain(|id, _| !self.applied.removed_ids.contains(id));
+    }
+
+    /// Forgets another URL that a peer has reported for an applied member.
+    fn forget_reported_url(&mut self, id: u64) {
+        if find(&self.applied, id).is_some() {
+            self.unconfirmed.remove(&id);
+        }
     }
 
     fn reached(&self, id: u64) -> Option<&str> {

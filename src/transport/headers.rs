@@ -7,6 +7,8 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use reqwest::RequestBuilder;
 
 use crate::{
+    config::{is_unspecified, split_url, url_like},
+    net::identity::Origin,
     proto::{Identity, LogPosition},
     raftlog::DurableState,
     version::{PROTOCOL, Versions},
@@ -118,8 +120,22 @@ impl Caller {
 }
 
 /// Returns the peer URLs that the sender announces.
-pub(super) fn urls(headers: &HeaderMap) -> impl Iterator<Item = String> {
+fn urls(headers: &HeaderMap) -> impl Iterator<Item = String> {
     headers.get_all(URL).into_iter().filter_map(url)
+}
+
+/// Returns the peer URLs that the sender announces. A sender that listens on all its addresses cannot
+/// know which of them the receiver reaches, so such a URL gets the address that it calls from.
+pub(super) fn urls_seen_from(
+    headers: &HeaderMap,
+    origin: Option<&Origin>,
+) -> impl Iterator<Item = String> {
+    urls(headers).map(move |url| match (split_url(&url), origin) {
+        ((host, Some(port)), Some(Origin(from))) if is_unspecified(host) => {
+            url_like(&url, &from.ip().to_canonical().to_string(), port)
+        }
+        _ => url,
+    })
 }
 
 /// Returns the peer URL at which the sender has reached the receiver, if the headers say so.
@@ -205,6 +221,20 @@ mod tests {
             headers.insert(name, HeaderValue::from_static(value));
         }
         headers
+    }
+
+    #[test]
+    fn a_url_for_all_addresses_gets_the_one_that_the_sender_calls_from() {
+        let announced = ["http://name:1", "http://0.0.0.0:2", "https://[::]:3"];
+        let entry = |url| (HeaderName::from_static(URL), HeaderValue::from_static(url));
+        let headers = HeaderMap::from_iter(announced.map(entry));
+        for (from, host) in [("[::ffff:127.0.0.9]:7", "127.0.0.9"), ("[::1]:7", "[::1]")] {
+            let origin = Origin(from.parse().expect("an address"));
+            assert_eq!(
+                Vec::from_iter(urls_seen_from(&headers, Some(&origin))),
+                [announced[0], &format!("http://{host}:2"), &format!("https://{host}:3")]
+            );
+        }
     }
 
     #[test]

@@ -44,7 +44,7 @@ use super::{
 };
 use crate::{
     net::{
-        identity::TlsIdentity,
+        identity::{Origin, TlsIdentity},
         throttle::{LOG_INTERVAL, Throttle},
     },
     proto::{Application, ForwardBatch, ForwardRequest, FoundingRecord, JoinRequest},
@@ -169,7 +169,7 @@ async fn introduce(State(server): ServerState, request: Request, next: Next) -> 
     }
     let mut response = match headers::speaks(request.headers()) {
         Ok(_) => {
-            server.note_announcement(request.headers());
+            server.note_announcement(request.headers(), request.extensions().get());
             next.run(request).await
         }
         Err(incompatible_peers) => {
@@ -273,8 +273,8 @@ async fn progress(State(server): ServerState, headers: HeaderMap) -> Result<Resp
 impl Server {
     /// Passes on the URLs that a caller announces. A survey names no receiver and so cannot be
     /// admitted, but these are only hints.
-    fn note_announcement(&self, headers: &HeaderMap) {
-        let urls = Vec::from_iter(headers::urls(headers));
+    fn note_announcement(&self, headers: &HeaderMap, origin: Option<&Origin>) {
+        let urls = Vec::from_iter(headers::urls_seen_from(headers, origin));
         let Some(first) = urls.first() else { return };
         let Ok(cluster_id) = headers::number(headers, CLUSTER) else { return };
         self.service.called(cluster_id, first.clone());

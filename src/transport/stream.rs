@@ -200,9 +200,9 @@ impl Lane {
         first: Option<String>,
     ) -> Option<(String, mpsc::Sender<Bytes>, Response)> {
         self.is_port_closed = false;
-        let known = self.context.directory.peer_urls(self.peer);
+        let mut urls = VecDeque::from_iter(first);
+        urls.extend(self.context.directory.peer_urls(self.peer));
         let mut has_restarted = false;
-        let mut urls = VecDeque::from_iter(first.into_iter().chain(known));
         while let Some(url) = urls.pop_front() {
             match self.connect(&url).await {
                 Ok((frames, response)) => return Some((url, frames, response)),

@@ -10,6 +10,7 @@
 //! | `term` | term of a forced or restored cluster |
 //! | `passwords` | makes imported members agree on the hashes of passwords |
 //! | `own_address` | this member's own URL: where it listens, and how the others learn it |
+//! | `peer_port` | listeners for peers, at this member's URL and at its former one |
 //! | `peer_tls` | change of the members' connections from http to https |
 //! | `interfaces` | IP addresses of this machine |
 
@@ -19,6 +20,7 @@ pub mod interfaces;
 pub mod new_member;
 pub mod own_address;
 pub mod passwords;
+pub mod peer_port;
 pub mod peer_tls;
 pub mod restored;
 pub mod surveys;

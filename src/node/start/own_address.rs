@@ -17,13 +17,13 @@ use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
 
 use tokio::{task::spawn_blocking, time::sleep};
 
-use super::interfaces::main_address;
+use super::{interfaces::main_address, peer_port::bind_peers};
 use crate::{
     config::{is_https, is_unspecified, normalize_peer_url, split_url, start_command, url_like},
     error::Fatal,
     lifecycle::ASSIGNED_IDS,
     machine,
-    net::listener::{self, Sockets, Unbound},
+    net::listener::{Sockets, Unbound},
     node::{Parts, handle::Running, markers::Marker},
     proto::{Members, SetClientUrl, SetPeerUrl, command::Op, outcome},
     transport::KnownUrls,
@@ -129,35 +129,28 @@ impl Parts {
         let (mut elsewhere, mut nameless) = (None, None);
         let reached = self.own_reached_url();
         for url in urls {
-            let (addresses, own) = (self.config.addresses.clone(), url.clone());
-            // On a blocking thread: a DNS lookup may take many seconds, and other tasks must
-            // continue.
-            let bound = spawn_blocking(move || listener::bind_peers(&addresses, &own));
-            match bound.await {
-                Ok(Ok(sockets)) => {
+            match bind_peers(&self.config.addresses, url).await {
+                Ok(sockets) => {
                     if let Some(why) = nameless.or(elsewhere) {
                         slog::warn!(self.logger, "{why}; this member listens at {url} instead");
                     }
                     return Ok(Some((sockets, url.clone())));
                 }
-                Ok(Err(Unbound::Nameless(Fatal { what, .. }))) => {
+                Err(Unbound::Nameless(Fatal { what, .. })) => {
                     nameless.get_or_insert(what);
                 }
-                Ok(Err(Unbound::Elsewhere(Fatal { what, .. }))) => {
+                Err(Unbound::Elsewhere(Fatal { what, .. })) => {
                     elsewhere.get_or_insert(what);
                 }
                 // A request may have moved this member to a port that it cannot have.
-                Ok(Err(Unbound::Refused(Fatal { what, .. })))
+                Err(Unbound::Refused(Fatal { what, .. }))
                     if reached.as_ref().is_some_and(|reached| reached != url)
                         && self.listed_url().as_ref() != Some(url)
                         && urls.last() != Some(url) =>
                 {
                     elsewhere.get_or_insert(what);
                 }
-                Ok(Err(Unbound::Refused(fatal))) => return Err(fatal),
-                Err(_) => {
-                    return Err(Fatal::new("the start was cancelled", "start the node again"));
-                }
+                Err(Unbound::Refused(fatal)) => return Err(fatal),
             }
         }
         if let Some(what) = nameless {
@@ -220,15 +213,25 @@ impl Parts {
         for entry in self.config.cluster.iter().filter(|entry| entry.id != self.config.id) {
             running.directory.suggest(entry.id, &entry.url);
         }
+        for url in self.peer_port.get().into_iter().flat_map(|port| &port.socket_urls) {
+            running.directory.suggest(self.config.id, url);
+        }
         // Flags that are still those of the first start may lead to a new cluster with the same ids.
         let advertised = &self.config.addresses.advertised_peer_urls;
         if self.remembered_url().is_none_or(|first| !advertised.contains(&first)) {
             advertised.iter().for_each(|url| running.directory.suggest(self.config.id, url));
         }
+        let former_url = running.directory.keep_former_url(&stored);
         let parts = Arc::clone(self);
         tokio::spawn(async move {
+            let former_listener = async {
+                if let Some((port, url)) = parts.peer_port.get().zip(former_url) {
+                    port.serve_former_url(&url, &running.directory, &parts.config.addresses).await;
+                }
+            };
             let kept = async {
                 tokio::join!(
+                    former_listener,
                     parts.announce_peer_url(&running),
                     parts.tell_newcomers(&running),
                     parts.follow_scheme(&running),

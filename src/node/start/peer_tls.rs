@@ -54,7 +54,7 @@ impl Parts {
 
     /// Returns the URL that peers may depend on at the start: a plain one if there is any. The
     /// arguments are those of [`choose_tls`](Self::choose_tls).
-    fn url_in_use(&self, url: &str, known: &str) -> String {
+    pub(in crate::node) fn url_in_use(&self, url: &str, known: &str) -> String {
         let reached = self.own_reached_url();
         let candidates = [Some(url), reached.as_deref(), Some(known)];
         candidates.into_iter().flatten().find(|url| !is_https(url)).unwrap_or(url).to_owned()

@@ -10,10 +10,10 @@
 //! A member that has missed a move must learn the new URL although the list is wrong by then. The
 //! member that has moved cannot tell by itself which URL leads to it, because of wildcard listeners
 //! and NAT. So each stream names the URL at which it was opened, and a member *announces* all URLs
-//! that may be its own: the one at which it was last called, the listed ones, and during a move those
-//! in its flags. If two members have lost each other, a third tells them where it has last reached
-//! each. All these URLs are stored as *suggestions*, and dropped when the member is reached.
-//! `model.rs` checks that this is enough, and that no part of it can be left out.
+//! that may be its own: the one at which it was last called, the listed ones, and during a move
+//! those of its flags and sockets (`moving.rs`). If two members have lost each other, a third tells
+//! them where it has last reached each. All these URLs are stored as *suggestions*, and dropped when
+//! the member is reached. `model.rs` checks that this is enough, and that no part can be left out.
 //!
 //! Plain text is the exception. Otherwise anybody who blocks a TLS port would get all messages in
 //! clear. A member that is listed with https is called without TLS only while both hold:
@@ -37,6 +37,8 @@ pub(super) struct Address {
     /// URLs from flags, from peers and from earlier lists, the newest first, until the member is
     /// reached.
     pub suggested: Vec<String>,
+    /// URL at which the member has last opened a stream to this one, since this one's start.
+    pub calls_at: Option<String>,
     /// Whether the member's last stream to this one used TLS.
     pub calls_with_tls: bool,
 }

@@ -1,8 +1,9 @@
 //! Model in which members with real directories stop, move and get wrong URLs in the list.
 //!
 //! The model does what the streams and the surveys do, until they can find nobody more. Then the
-//! members of a running quorum must all have streams to each other. Raft is reduced to the list of members: a
-//! change needs a quorum, and a member that was away gets only the newest list, as from a snapshot.
+//! members of a running quorum must all have streams to each other. Raft is reduced to the list of
+//! members: a change needs a quorum, and a member that was away gets only the newest list, as from a
+//! snapshot.
 
 use std::{env, slice, sync::Arc};
 
@@ -31,8 +32,11 @@ enum Action {
     /// Lists a new URL, and then lets only that one lead to the member. It need not run, and if it
     /// does, it goes on: a port mapping has changed.
     MoveAsListed,
-    /// Lists a URL that leads nowhere, and restarts the running member at one that its flags name.
+    /// Lists a URL that leads nowhere, and starts the member at one that only its flags or sockets
+    /// name. It may have been stopped before the change.
     MoveUnderTypo,
+    /// Lists a URL at which the member can listen, but which a firewall blocks. It restarts the member.
+    MoveBehindFirewall,
 }
 
 /// Part of the mechanism that a run leaves out, to show that the model misses it.
@@ -42,6 +46,8 @@ enum Omitted {
     FurtherAnnouncedUrls,
     UrlOfStream,
     Flags,
+    ListsOfPeers,
+    FormerUrl,
     ReportsOfThirdMembers,
     StoredCall,
     StoredSuggestions,
@@ -52,6 +58,8 @@ struct Machine {
     /// The only URL that leads here.
     url: String,
     url_in_flags: String,
+    /// Whether `url` leads here only while the member keeps it as its former URL.
+    is_behind_firewall: bool,
     list: Arc<Members>,
     /// Number of changes in `list`.
     version: u32,
@@ -77,6 +85,7 @@ impl World {
             id: member.id,
             url: member.peer_url.clone(),
             url_in_flags: member.peer_url.clone(),
+            is_behind_firewall: false,
             list: Arc::clone(&list),
             version: 0,
             file: String::new(),
@@ -111,12 +120,22 @@ impl World {
             Action::Mistype if self.has_quorum() => drop(self.list_at_new_url(at)),
             Action::MoveAsListed if self.has_quorum() => {
                 self.machines[at].url = self.list_at_new_url(at);
+                self.machines[at].is_behind_firewall = false;
+                // The member's address is gone, and the former listener with it.
+                self.machines[at].directory.iter().for_each(Directory::release_former_url);
             }
-            Action::MoveUnderTypo if runs && self.has_quorum() => {
+            Action::MoveUnderTypo if self.has_quorum() => {
                 self.list_at_new_url(at);
                 self.stop(at);
                 self.machines[at].url = self.new_url();
                 self.machines[at].url_in_flags = self.machines[at].url.clone();
+                self.machines[at].is_behind_firewall = false;
+                self.start(at);
+            }
+            Action::MoveBehindFirewall if runs && self.has_quorum() => {
+                self.list_at_new_url(at);
+                self.stop(at);
+                self.machines[at].is_behind_firewall = true;
                 self.start(at);
             }
             _ => return false,
@@ -127,7 +146,8 @@ impl World {
 
     fn stop(&mut self, at: usize) {
         let machine = &mut self.machines[at];
-        let mut known = machine.directory.take().expect("it runs").known_urls();
+        let Some(directory) = machine.directory.take() else { return };
+        let mut known = directory.known_urls();
         match self.omitted {
             Omitted::StoredCall => known.called_at = None,
             Omitted::StoredSuggestions => known.suggested.clear(),
@@ -143,7 +163,12 @@ impl World {
         let identity = Identity { member_id: machine.id, ..Identity::default() };
         let directory = Directory::new(identity, Arc::clone(&machine.list));
         directory.set_own_url(machine.list.members[at].peer_url.clone());
-        directory.recall(&KnownUrls::parse(&machine.file));
+        let known = KnownUrls::parse(&machine.file);
+        directory.recall(&known);
+        let can_listen = machine.is_behind_firewall && self.omitted != Omitted::FormerUrl;
+        if directory.keep_former_url(&known).is_some_and(|url| !can_listen || url != machine.url) {
+            directory.release_former_url();
+        }
         if self.omitted != Omitted::Flags {
             directory.suggest(machine.id, &machine.url_in_flags);
         }
@@ -190,7 +215,8 @@ impl World {
     }
 
     fn at_url(&self, url: &str) -> Option<&Directory> {
-        self.running().find(|(machine, _)| machine.url == url).map(|(_, directory)| directory)
+        let (machine, directory) = self.running().find(|(machine, _)| machine.url == url)?;
+        (!machine.is_behind_firewall || directory.former_url().is_some()).then_some(directory)
     }
 
     fn break_streams(&self) {
@@ -220,13 +246,19 @@ impl World {
         }
     }
 
-    /// Asks the peers for their reports, if one of them is missing.
+    /// Asks the peers for their reports, if one of them is missing or none has reached this member.
     fn survey(&self, id: u64, directory: &Directory) {
         let peers = directory.peers();
-        if !peers.iter().any(|(peer, _)| directory.is_missing(*peer)) {
+        let is_cut_off = self.running().all(|(_, peer)| peer.connected_for(id).is_none());
+        if !is_cut_off && !peers.iter().any(|(peer, _)| directory.is_missing(*peer)) {
             return;
         }
         for asked in peers.iter().filter_map(|(_, url)| self.at_url(url)) {
+            if is_cut_off && self.omitted != Omitted::ListsOfPeers {
+                let mut list = Members::clone(&asked.applied());
+                list.members.retain(|member| member.id == id);
+                directory.learn_from_peer(list);
+            }
             self.announce(id, directory, asked);
             if self.omitted != Omitted::ReportsOfThirdMembers {
                 for (member, url) in asked.peers() {
@@ -270,7 +302,12 @@ fn round(size: usize, random: &mut ChaCha8Rng) -> Vec<(Action, usize)> {
     // Mostly of one member, because a wrong URL matters only after a move.
     let mut at = random.random_range(0..size);
     for _ in 0..random.random_range(0..4) {
-        let changes = [Action::Mistype, Action::MoveAsListed, Action::MoveUnderTypo];
+        let changes = [
+            Action::Mistype,
+            Action::MoveAsListed,
+            Action::MoveUnderTypo,
+            Action::MoveBehindFirewall,
+        ];
         actions.push((changes[random.random_range(0..changes.len())], at));
         if random.random_ratio(1, 4) {
             at = random.random_range(0..size);
@@ -316,6 +353,8 @@ fn every_part_of_the_mechanism_is_needed() {
         Omitted::FurtherAnnouncedUrls,
         Omitted::UrlOfStream,
         Omitted::Flags,
+        Omitted::ListsOfPeers,
+        Omitted::FormerUrl,
         Omitted::ReportsOfThirdMembers,
         Omitted::StoredCall,
         Omitted::StoredSuggestions,

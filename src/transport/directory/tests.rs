@@ -153,6 +153,11 @@ fn hints_are_bounded_and_kept_only_for_peers_until_they_are_reached() {
     assert_eq!(restarted.peer_urls(2)[1..], hints[..MAX_SUGGESTED]);
     restarted.set_link(2, Some(&hints[3]));
     assert_eq!(restarted.known_urls().suggested, []);
+
+    restarted.set(Arc::new(members(vec![member(1, 11)], vec![2, 3, 9])));
+    restarted.set_link(2, None);
+    restarted.recall(&directory.known_urls());
+    assert_eq!(restarted.known_urls().suggested, [], "member 2 was removed");
 }
 
 #[test]
@@ -166,6 +171,63 @@ fn flags_are_announced_only_while_peers_call_at_an_unlisted_url() {
     directory.note_stream_from(2, Some("http://h:1".to_owned()), false);
     directory.recall(&stored);
     assert_eq!(directory.announced_urls(), ["http://h:1"]);
+}
+
+#[test]
+fn a_member_that_has_missed_the_change_of_its_url_learns_of_its_move_from_a_peer() {
+    let directory = directory();
+    directory.note_stream_from(2, Some("http://h:1".to_owned()), false);
+    directory.suggest(1, "http://socket:1");
+    directory.learn_from_peer(Members::clone(&directory.applied()));
+    assert_eq!(directory.announced_urls(), ["http://h:1"]);
+    let mistyped = Member { peer_url: "http://typo:1".to_owned(), ..member(1, 11) };
+    directory.learn_from_peer(members(vec![mistyped], vec![]));
+    assert_eq!(directory.announced_urls(), ["http://h:1", "http://socket:1"]);
+    directory.note_stream_from(2, Some("http://h:1".to_owned()), false);
+    assert_eq!(directory.announced_urls(), ["http://h:1"], "it has not moved");
+}
+
+const FORMER: &str = "http://former:1";
+
+fn called_at(url: &str) -> KnownUrls {
+    KnownUrls { called_at: Some(url.to_owned()), ..KnownUrls::default() }
+}
+
+#[test]
+fn the_former_url_is_kept_until_every_peer_calls_at_another() {
+    let directory = directory();
+    assert_eq!(directory.keep_former_url(&called_at("http://h:1")), None, "it is listed");
+    assert_eq!(directory.keep_former_url(&called_at(FORMER)).as_deref(), Some(FORMER));
+    for (peer, url) in [(2, "http://h:1"), (3, FORMER), (2, "http://h:1")] {
+        directory.note_stream_from(peer, Some(url.to_owned()), false);
+        assert_eq!(directory.known_urls().called_at.as_deref(), Some(FORMER));
+    }
+    directory.note_stream_from(3, Some("http://h:1".to_owned()), false);
+    assert_eq!(directory.former_url(), None);
+    assert_eq!(directory.known_urls().called_at.as_deref(), Some("http://h:1"));
+}
+
+#[test]
+fn a_peer_of_an_earlier_version_does_not_keep_the_former_url() {
+    let directory = directory();
+    assert!(directory.keep_former_url(&called_at(FORMER)).is_some());
+    for peer in [2, 3] {
+        directory.note_stream_from(peer, None, false);
+    }
+    assert_eq!(directory.former_url(), None);
+}
+
+#[test]
+fn the_former_url_is_left_to_another_member_unless_a_peer_calls_there() {
+    for is_in_use in [false, true] {
+        let directory = directory();
+        assert!(directory.keep_former_url(&called_at(FORMER)).is_some());
+        if is_in_use {
+            directory.note_stream_from(2, Some(FORMER.to_owned()), false);
+        }
+        list_at(&directory, FORMER);
+        assert_eq!(directory.former_url().is_some(), is_in_use);
+    }
 }
 
 #[test]

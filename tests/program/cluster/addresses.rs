@@ -17,6 +17,10 @@ fn connects(host: &str, port: u16) -> bool {
     TcpStream::connect_timeout(&address, Duration::from_secs(1)).is_ok()
 }
 
+async fn until_closed(port: u16) {
+    eventually("the port is closed", async || (!connects("127.0.0.1", port)).then_some(())).await;
+}
+
 async fn client_url(cluster: &Cluster, of: u64, via: u64) -> String {
     eventually("the member's client URL is known", async || {
         let reply = cluster.http(via).request(Method::GET, "/-/members", "").await.ok()?;
@@ -112,7 +116,7 @@ async fn member_takes_its_changed_peer_url_from_its_flags() {
     cluster.node_mut(3).stop().await;
     cluster.node_mut(3).start().await;
     assert!(connects("127.0.0.1", newest));
-    assert!(!connects("127.0.0.1", cluster.node(3).peer_port));
+    until_closed(cluster.node(3).peer_port).await;
     cluster.assert_same_state().await;
 }
 
@@ -178,6 +182,44 @@ async fn wrong_urls_of_all_members_cost_nothing_and_can_be_taken_back() {
         (cluster.http(1).members().await == expected).then_some(())
     })
     .await;
+    cluster.assert_same_state().await;
+}
+
+#[tokio::test]
+async fn a_url_that_only_the_member_itself_can_reach_costs_nothing_and_can_be_taken_back() {
+    let mut cluster = Cluster::start(2).await;
+    // Nobody in another working directory finds this socket, as if a firewall hid it.
+    cluster.node_mut(2).set_prelude("mkdir -p hidden && cd hidden");
+    list_at(&cluster, 2, "unix://peers").await;
+    for _one_start_after_another in 0..2 {
+        for id in 1..=2 {
+            cluster.node_mut(id).stop().await;
+        }
+        cluster.start_all().await;
+        assert!(cluster.dir().join("hidden/peers").exists(), "the member has not moved");
+        assert_all_write(&cluster).await;
+    }
+    list_at(&cluster, 2, &cluster.node(2).peer_url()).await;
+    cluster.node_mut(2).stop().await;
+    cluster.node_mut(2).start().await;
+    assert!(!cluster.dir().join("hidden/peers").exists());
+    cluster.assert_same_state().await;
+}
+
+#[tokio::test]
+async fn the_former_port_is_open_until_the_last_peer_has_reached_the_new_one() {
+    let mut cluster = Cluster::start(3).await;
+    let former_port = cluster.node(2).peer_port;
+    cluster.node_mut(3).stop().await;
+    list_at(&cluster, 2, &format!("http://127.0.0.1:{}", free_port())).await;
+    cluster.node_mut(2).stop().await;
+    cluster.node_mut(2).start().await;
+    cluster.node(2).wait_log("so it also listens at").await;
+    assert!(connects("127.0.0.1", former_port));
+
+    cluster.node_mut(3).start().await;
+    until_closed(former_port).await;
+    assert_all_write(&cluster).await;
     cluster.assert_same_state().await;
 }
 

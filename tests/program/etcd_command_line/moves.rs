@@ -3,7 +3,7 @@
 use std::fs;
 
 use reqwest::Method;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::{
     io::{AsyncBufReadExt, BufReader},
     net::TcpListener,
@@ -31,8 +31,12 @@ async fn until_writable(site: &Site, member: usize) {
 async fn list_at(site: &Site, member: usize, url: &str) {
     until_writable(site, member).await;
     let id = site.members(member).await[member]["ID"].clone();
-    let request = json!({"ID": id, "peerURLs": [url]});
-    let answer = site.call(member, "cluster/member/update", request).await;
+    update(site, member, json!({"ID": id, "peerURLs": [url]})).await;
+}
+
+async fn update(site: &Site, via: usize, request: Value) {
+    until_writable(site, via).await;
+    let answer = site.call(via, "cluster/member/update", request).await;
     assert!(answer["members"].is_array(), "{answer}");
 }
 
@@ -139,7 +143,7 @@ async fn a_peer_that_has_missed_a_move_finds_the_member_although_its_listed_url_
 }
 
 #[tokio::test]
-async fn a_member_that_moves_under_a_mistyped_url_is_found_at_the_one_in_its_flags() {
+async fn a_member_that_moves_under_a_mistyped_url_is_found_where_it_listens() {
     let site = Site::new();
     let [mover, absent, _witness] = start_three(&site).await;
     drop(absent);
@@ -147,10 +151,22 @@ async fn a_member_that_moves_under_a_mistyped_url_is_found_at_the_one_in_its_fla
     list_at(&site, 0, &new_url()).await;
     drop(mover);
     let moved = new_url();
-    let listener = format!("--listen-peer-urls={moved}");
-    let advertised = format!("--initial-advertise-peer-urls={moved}");
-    let _mover = site.start(0, &[&listener, &advertised]);
+    let _mover = start_at(&site, 0, &moved);
     until_writable(&site, 2).await;
+    list_at(&site, 0, &moved).await;
+}
+
+#[tokio::test]
+async fn a_member_that_was_stopped_before_its_url_was_mistyped_is_found_where_it_listens() {
+    let site = Site::new();
+    let [mover, _survivor, casualty] = start_three(&site).await;
+    let id = site.members(0).await[0]["ID"].clone();
+    until_stored(&site, 0, |line| line.starts_with("called-at")).await;
+    drop(mover);
+    update(&site, 1, json!({"ID": id, "peerURLs": [new_url()]})).await;
+    drop(casualty);
+    let moved = new_url();
+    let _mover = start_at(&site, 0, &moved);
     list_at(&site, 0, &moved).await;
 }
 
@@ -192,7 +208,7 @@ async fn announced_to(site: &Site, member: usize) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn flags_of_the_first_start_and_flags_of_a_copy_are_not_announced() {
+async fn flags_are_announced_only_if_they_have_changed_and_the_member_moves() {
     let site = Site::new();
     let start = |member| site.start(member, &[&site.cluster(2)]);
     let (mover, peer) = (start(0), start(1));
@@ -217,6 +233,11 @@ async fn flags_of_the_first_start_and_flags_of_a_copy_are_not_announced() {
     list_at(&site, 0, &mistyped).await;
     mover.terminate().await;
     drop(peer);
-    let _mover = start_at(&site, 0, &moved);
-    assert_eq!(announced_to(&site, 1).await, [mistyped, moved]);
+    let mover = start_at(&site, 0, &moved);
+    assert_eq!(announced_to(&site, 1).await, [mistyped.as_str(), &moved]);
+    drop(mover);
+
+    let mapped = new_url();
+    let _mover = site.start(0, &[&listener, &format!("--initial-advertise-peer-urls={mapped}")]);
+    assert_eq!(announced_to(&site, 1).await, [mistyped, moved, mapped, elsewhere]);
 }

@@ -1,0 +1,113 @@
+//! Listeners of the peer port: the one at this member's URL, and during a move the one at its former
+//! URL.
+
+use std::time::Duration;
+
+use axum::Router;
+use slog::{Logger, debug, info, warn};
+use tokio::{task::spawn_blocking, time::timeout};
+use tokio_util::sync::CancellationToken;
+
+use crate::{
+    config::Addresses,
+    error::Fatal,
+    net::{
+        listener::{self, ConnectionLimits, Reports, Sockets, Timeouts},
+        tls::Acceptor,
+    },
+    transport::Directory,
+};
+
+/// Time for the peers to call at the new URL before the former one is opened again. They retry at
+/// least this often, so an ordinary move frees the former port at once.
+const GRACE: Duration = Duration::from_secs(1);
+
+/// Maximum number of connections at the former URL. They use files that are reserved for other uses.
+const MAX_FORMER_CONNECTIONS: usize = 128;
+
+/// Time for calls and snapshots in progress when the former URL is closed.
+const FORMER_DRAIN: Duration = Duration::from_secs(60);
+
+/// Everything that the listeners for peers share.
+pub(in crate::node) struct PeerPort {
+    pub router: Router,
+    pub acceptor: Acceptor,
+    pub reports: Reports,
+    /// URLs of the sockets that were opened for this member's URL. A host may be unspecified.
+    pub socket_urls: Vec<String>,
+    pub logger: Logger,
+}
+
+impl PeerPort {
+    /// Serves the peers on the sockets for this member's URL.
+    ///
+    /// # Errors
+    /// When the runtime cannot register the sockets.
+    pub fn serve(&self, sockets: Sockets, shutdown: CancellationToken) -> Result<(), Fatal> {
+        self.serve_with(sockets, ConnectionLimits::allowed().peers, Timeouts::default(), shutdown)
+    }
+
+    /// Serves the peers at this member's former URL, until the directory releases it.
+    pub async fn serve_former_url(&self, url: &str, directory: &Directory, addresses: &Addresses) {
+        if addresses.follows_peer_url()
+            && timeout(GRACE, directory.former_url_released()).await.is_err()
+        {
+            let shutdown = CancellationToken::new();
+            let _closes_when_dropped = shutdown.clone().drop_guard();
+            match self.open_former_url(url, addresses, shutdown).await {
+                Ok(()) => {
+                    warn!(
+                        self.logger,
+                        "not all members have reached this one at its new URL, so it also listens \
+                        at {url}; if all are running, check the new URL and the firewalls"
+                    );
+                    directory.former_url_released().await;
+                    info!(self.logger, "no member needs {url} any more; closing it");
+                }
+                // The usual causes: the machine has a new address, or only the scheme has changed.
+                Err(Fatal { what, .. }) => debug!(self.logger, "former URL given up: {what}"),
+            }
+        }
+        directory.release_former_url();
+    }
+
+    async fn open_former_url(
+        &self,
+        url: &str,
+        addresses: &Addresses,
+        shutdown: CancellationToken,
+    ) -> Result<(), Fatal> {
+        let sockets = bind_peers(addresses, url).await?;
+        let connections = MAX_FORMER_CONNECTIONS.min(ConnectionLimits::allowed().peers);
+        let timeouts = Timeouts { drain: FORMER_DRAIN, ..Timeouts::default() };
+        self.serve_with(sockets, connections, timeouts, shutdown)
+    }
+
+    fn serve_with(
+        &self,
+        sockets: Sockets,
+        connections: usize,
+        timeouts: Timeouts,
+        shutdown: CancellationToken,
+    ) -> Result<(), Fatal> {
+        let acceptor = self.acceptor.clone();
+        let router = self.router.clone();
+        let reports = self.reports.clone();
+        listener::serve_with(acceptor, sockets, router, connections, timeouts, shutdown, reports)
+            .map(drop)
+    }
+}
+
+/// Opens the sockets for a peer URL on a blocking thread: a DNS lookup may take many seconds, and
+/// other tasks must continue.
+pub(super) async fn bind_peers(
+    addresses: &Addresses,
+    url: &str,
+) -> Result<Sockets, listener::Unbound> {
+    let addresses = addresses.clone();
+    let url = url.to_owned();
+    spawn_blocking(move || listener::bind_peers(&addresses, &url)).await.unwrap_or_else(|_| {
+        let cancelled = Fatal::new("the start was cancelled", "start the node again");
+        Err(listener::Unbound::Refused(cancelled))
+    })
+}
