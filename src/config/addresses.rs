@@ -46,9 +46,10 @@ impl Addresses {
         self.listeners.iter().filter(|listener| listener.purpose == purpose).cloned().collect()
     }
 
-    /// Returns whether the peer URL decides where the member listens, at least on which port.
-    pub fn follows_peer_url(&self) -> bool {
-        self.peer_port.is_none() && self.listeners_for(Purpose::Peers).is_empty()
+    /// Returns whether a member listens at the same address for both of these peer URLs.
+    pub fn is_same_listener(&self, peer_url: &str, other_url: &str) -> bool {
+        !self.listeners_for(Purpose::Peers).is_empty()
+            || self.listener(peer_url) == self.listener(other_url)
     }
 
     /// Returns the host and the port on which a member with this peer URL listens.

@@ -76,7 +76,10 @@ impl Lifecycle {
             self.review_rivals(&own, survey, effects);
         }
         self.run(effects);
-        effects.extend(survey.side_of(&own).map(|peer| Effect::Learn(peer.members().clone())));
+        // An older list has only former URLs, and would look like a change of this member's own.
+        let is_ahead = |peer: &&Report| peer.hello.applied_index > own.hello.applied_index;
+        let ahead = survey.side_of(&own).filter(is_ahead);
+        effects.extend(ahead.map(|peer| Effect::Learn(peer.members().clone())));
     }
 
     /// Withdraws if a peer of its side knows that this member has had more on its disk: it could vote

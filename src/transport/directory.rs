@@ -70,8 +70,8 @@ struct DirectoryState {
     links: Mutex<BTreeMap<u64, Instant>>,
     /// Notified when the result of `known_urls` may have changed.
     learned: Notify,
-    /// URL that this member had before its move, while a peer may need it.
-    former_url: watch::Sender<Option<String>>,
+    /// Whether this member must listen at its former URL too.
+    needs_former_url: watch::Sender<bool>,
     /// This member's durable term.
     term: watch::Sender<u64>,
     // Needs a lock, because the raft task sets it and connection tasks compare with it. Held for
@@ -95,7 +95,9 @@ struct Sources {
     addresses: BTreeMap<u64, Address>,
     /// URL at which a peer has last opened a stream to this member. One for each peer would keep a
     /// former URL alive for as long as any peer is down.
-    called_at: Option<String>,
+    last_call: Option<String>,
+    /// URL at which peers reached this member before this start, if it listens elsewhere now.
+    former_url: Option<String>,
 }
 
 impl Directory {
@@ -105,7 +107,8 @@ impl Directory {
             applied: Arc::default(),
             unconfirmed: BTreeMap::new(),
             addresses: BTreeMap::new(),
-            called_at: None,
+            last_call: None,
+            former_url: None,
         };
         let directory = Self {
             shared: Arc::new(DirectoryState {
@@ -114,7 +117,7 @@ impl Directory {
                 merged: watch::Sender::default(),
                 links: Mutex::default(),
                 learned: Notify::new(),
-                former_url: watch::Sender::new(None),
+                needs_former_url: watch::Sender::new(false),
                 term: watch::Sender::new(0),
                 word: Mutex::default(),
                 traffic: Traffic::default(),
@@ -335,7 +338,7 @@ impl Directory {
     /// Returns what the next start needs to know, because the listed URLs may all be wrong.
     pub(crate) fn known_urls(&self) -> KnownUrls {
         let sources = self.shared.sources.lock();
-        let mut known = KnownUrls { called_at: self.called_at(&sources), ..KnownUrls::default() };
+        let mut known = KnownUrls { called_at: sources.called_at(), ..KnownUrls::default() };
         for (id, address) in &sources.addresses {
             known.reached.extend(address.reached.clone().map(|url| (*id, url)));
             // This member's own suggestions are valid only for this start.
@@ -353,7 +356,7 @@ impl Directory {
         }
         let mut sources = self.shared.sources.lock();
         // A peer may have called already.
-        sources.called_at = sources.called_at.take().or_else(|| known.called_at.clone());
+        sources.last_call = sources.last_call.take().or_else(|| known.called_at.clone());
         for (id, url) in known.suggested.iter().filter(|(id, _)| self.is_missing(*id)) {
             sources.address(*id).suggest(url);
         }
@@ -385,7 +388,7 @@ impl Directory {
         let mut sources = self.shared.sources.lock();
         let Some(url) = url else {
             self.shared.links.lock().remove(&peer);
-            return;
+            return self.review_former_url(&sources);
         };
         self.shared.links.lock().insert(peer, Instant::now());
         // Guesses would only delay later attempts to connect.
@@ -393,6 +396,7 @@ impl Directory {
         let address = sources.address(peer);
         address.suggested.clear();
         address.reached = Some(url.to_owned());
+        self.review_former_url(&sources);
         self.shared.learned.notify_one();
     }
 
@@ -403,7 +407,7 @@ impl Directory {
         let address = sources.address(peer);
         address.calls_at = url.clone().or(own_url);
         address.calls_with_tls = has_tls;
-        sources.called_at = url;
+        sources.last_call = url;
         sources.forget_reported_url(self.shared.identity.member_id);
         self.review_former_url(&sources);
         drop(sources);

@@ -221,17 +221,11 @@ impl Parts {
         if self.remembered_url().is_none_or(|first| !advertised.contains(&first)) {
             advertised.iter().for_each(|url| running.directory.suggest(self.config.id, url));
         }
-        let former_url = running.directory.keep_former_url(&stored);
         let parts = Arc::clone(self);
         tokio::spawn(async move {
-            let former_listener = async {
-                if let Some((port, url)) = parts.peer_port.get().zip(former_url) {
-                    port.serve_former_url(&url, &running.directory, &parts.config.addresses).await;
-                }
-            };
             let kept = async {
                 tokio::join!(
-                    former_listener,
+                    parts.keep_former_url(&running, stored.called_at.clone()),
                     parts.announce_peer_url(&running),
                     parts.tell_newcomers(&running),
                     parts.follow_scheme(&running),
@@ -240,6 +234,17 @@ impl Parts {
             };
             parts.cancel.run_until_cancelled(kept).await;
         });
+    }
+
+    /// Keeps the URL at which peers reached this member before this start usable while they need it.
+    async fn keep_former_url(&self, running: &Running, called_at: Option<String>) {
+        let addresses = &self.config.addresses;
+        let Some(own) = running.directory.own_url() else { return };
+        let former = called_at.filter(|former| !addresses.is_same_listener(former, &own));
+        if let Some((port, url)) = self.peer_port.get().zip(former) {
+            let is_needed = running.directory.set_former_url(url.clone());
+            port.serve_former_url(&url, is_needed, addresses).await;
+        }
     }
 
     /// Has this member's present URL replicated, if it differs from the stored one.

@@ -1,11 +1,11 @@
 //! Listeners of the peer port: the one at this member's URL, and during a move the one at its former
 //! URL.
 
-use std::time::Duration;
+use std::{mem, time::Duration};
 
 use axum::Router;
-use slog::{Logger, debug, info, warn};
-use tokio::{task::spawn_blocking, time::timeout};
+use slog::{Logger, info, warn};
+use tokio::{sync::watch, task::spawn_blocking, time::timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
@@ -15,11 +15,10 @@ use crate::{
         listener::{self, ConnectionLimits, Reports, Sockets, Timeouts},
         tls::Acceptor,
     },
-    transport::Directory,
 };
 
 /// Time for the peers to call at the new URL before the former one is opened again. They retry at
-/// least this often, so an ordinary move frees the former port at once.
+/// least this often, so after an ordinary move it stays closed.
 const GRACE: Duration = Duration::from_secs(1);
 
 /// Maximum number of connections at the former URL. They use files that are reserved for other uses.
@@ -47,11 +46,18 @@ impl PeerPort {
         self.serve_with(sockets, ConnectionLimits::allowed().peers, Timeouts::default(), shutdown)
     }
 
-    /// Serves the peers at this member's former URL, until the directory releases it.
-    pub async fn serve_former_url(&self, url: &str, directory: &Directory, addresses: &Addresses) {
-        if addresses.follows_peer_url()
-            && timeout(GRACE, directory.former_url_released()).await.is_err()
-        {
+    /// Serves the peers at this member's former URL whenever that is needed for longer than [`GRACE`].
+    pub async fn serve_former_url(
+        &self,
+        url: &str,
+        mut is_needed: watch::Receiver<bool>,
+        addresses: &Addresses,
+    ) {
+        let mut has_complained = false;
+        while is_needed.wait_for(|is_needed| *is_needed).await.is_ok() {
+            if timeout(GRACE, until_needless(&mut is_needed)).await.is_ok() {
+                continue;
+            }
             let shutdown = CancellationToken::new();
             let _closes_when_dropped = shutdown.clone().drop_guard();
             match self.open_former_url(url, addresses, shutdown).await {
@@ -61,14 +67,16 @@ impl PeerPort {
                         "not all members have reached this one at its new URL, so it also listens \
                         at {url}; if all are running, check the new URL and the firewalls"
                     );
-                    directory.former_url_released().await;
-                    info!(self.logger, "no member needs {url} any more; closing it");
+                    until_needless(&mut is_needed).await;
+                    info!(self.logger, "no running member needs {url} any more; closing it");
                 }
-                // The usual causes: the machine has a new address, or only the scheme has changed.
-                Err(Fatal { what, .. }) => debug!(self.logger, "former URL given up: {what}"),
+                // No warning, because the usual cause is a machine with a new address.
+                Err(Fatal { what, .. }) if !mem::replace(&mut has_complained, true) => {
+                    info!(self.logger, "this member is not at its former URL for now: {what}");
+                }
+                Err(_) => {}
             }
         }
-        directory.release_former_url();
     }
 
     async fn open_former_url(
@@ -96,6 +104,10 @@ impl PeerPort {
         listener::serve_with(acceptor, sockets, router, connections, timeouts, shutdown, reports)
             .map(drop)
     }
+}
+
+async fn until_needless(is_needed: &mut watch::Receiver<bool>) {
+    let _directory_lives = is_needed.wait_for(|is_needed| !is_needed).await;
 }
 
 /// Opens the sockets for a peer URL on a blocking thread: a DNS lookup may take many seconds, and

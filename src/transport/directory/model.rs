@@ -5,10 +5,11 @@
 //! members: a change needs a quorum, and a member that was away gets only the newest list, as from a
 //! snapshot.
 
-use std::{env, slice, sync::Arc};
+use std::{env, mem, slice, sync::Arc};
 
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
+use tokio::sync::watch;
 
 use super::{Directory, KnownUrls};
 use crate::proto::{Identity, Member, Members};
@@ -32,10 +33,12 @@ enum Action {
     /// Lists a new URL, and then lets only that one lead to the member. It need not run, and if it
     /// does, it goes on: a port mapping has changed.
     MoveAsListed,
-    /// Lists a URL that leads nowhere, and starts the member at one that only its flags or sockets
-    /// name. It may have been stopped before the change.
+    /// Lists a URL that leads nowhere, and restarts the running member at one that only its flags or
+    /// sockets name.
     MoveUnderTypo,
-    /// Lists a URL at which the member can listen, but which a firewall blocks. It restarts the member.
+    /// Does the same, but stops the member before the change of the list.
+    StopAndMoveUnderTypo,
+    /// Lists a URL at which the member can listen, but which a firewall blocks, and restarts it.
     MoveBehindFirewall,
 }
 
@@ -60,6 +63,7 @@ struct Machine {
     url_in_flags: String,
     /// Whether `url` leads here only while the member keeps it as its former URL.
     is_behind_firewall: bool,
+    listens_at_former_url: Option<watch::Receiver<bool>>,
     list: Arc<Members>,
     /// Number of changes in `list`.
     version: u32,
@@ -78,7 +82,7 @@ struct World {
 impl World {
     fn new(size: u64, omitted: Omitted) -> Self {
         let member =
-            |id| Member { id, peer_url: format!("http://first:{id}"), ..Member::default() };
+            |id| Member { id, peer_url: format!("http://first-{id}:1"), ..Member::default() };
         let members = (1..=size).map(member).collect();
         let list = Arc::new(Members { members, ..Members::default() });
         let machine = |member: &Member| Machine {
@@ -86,6 +90,7 @@ impl World {
             url: member.peer_url.clone(),
             url_in_flags: member.peer_url.clone(),
             is_behind_firewall: false,
+            listens_at_former_url: None,
             list: Arc::clone(&list),
             version: 0,
             file: String::new(),
@@ -108,7 +113,7 @@ impl World {
 
     fn new_url(&mut self) -> String {
         self.urls += 1;
-        format!("http://later:{}", self.urls)
+        format!("http://later-{}:1", self.urls)
     }
 
     /// Carries out an action on the machine with this index. Returns whether it was possible.
@@ -120,17 +125,23 @@ impl World {
             Action::Mistype if self.has_quorum() => drop(self.list_at_new_url(at)),
             Action::MoveAsListed if self.has_quorum() => {
                 self.machines[at].url = self.list_at_new_url(at);
-                self.machines[at].is_behind_firewall = false;
-                // The member's address is gone, and the former listener with it.
-                self.machines[at].directory.iter().for_each(Directory::release_former_url);
+                // The listener at the former URL goes only with the process.
+                if mem::take(&mut self.machines[at].is_behind_firewall) && runs {
+                    self.stop(at);
+                    self.start(at);
+                }
             }
-            Action::MoveUnderTypo if self.has_quorum() => {
+            Action::MoveUnderTypo if runs && self.has_quorum() => {
                 self.list_at_new_url(at);
                 self.stop(at);
-                self.machines[at].url = self.new_url();
-                self.machines[at].url_in_flags = self.machines[at].url.clone();
-                self.machines[at].is_behind_firewall = false;
-                self.start(at);
+                self.start_elsewhere(at);
+            }
+            Action::StopAndMoveUnderTypo if runs && self.has_quorum() => {
+                self.stop(at);
+                if self.has_quorum() {
+                    self.list_at_new_url(at);
+                    self.start_elsewhere(at);
+                }
             }
             Action::MoveBehindFirewall if runs && self.has_quorum() => {
                 self.list_at_new_url(at);
@@ -146,8 +157,7 @@ impl World {
 
     fn stop(&mut self, at: usize) {
         let machine = &mut self.machines[at];
-        let Some(directory) = machine.directory.take() else { return };
-        let mut known = directory.known_urls();
+        let mut known = machine.directory.take().expect("it runs").known_urls();
         match self.omitted {
             Omitted::StoredCall => known.called_at = None,
             Omitted::StoredSuggestions => known.suggested.clear(),
@@ -166,13 +176,21 @@ impl World {
         let known = KnownUrls::parse(&machine.file);
         directory.recall(&known);
         let can_listen = machine.is_behind_firewall && self.omitted != Omitted::FormerUrl;
-        if directory.keep_former_url(&known).is_some_and(|url| !can_listen || url != machine.url) {
-            directory.release_former_url();
-        }
+        let former = known.called_at.filter(|url| can_listen && *url == machine.url);
+        machine.listens_at_former_url = former.map(|url| directory.set_former_url(url));
         if self.omitted != Omitted::Flags {
             directory.suggest(machine.id, &machine.url_in_flags);
         }
         machine.directory = Some(directory);
+    }
+
+    fn start_elsewhere(&mut self, at: usize) {
+        let url = self.new_url();
+        let machine = &mut self.machines[at];
+        machine.url.clone_from(&url);
+        machine.url_in_flags = url;
+        machine.is_behind_firewall = false;
+        self.start(at);
     }
 
     /// Commits a change of the list, and returns the new URL.
@@ -216,7 +234,8 @@ impl World {
 
     fn at_url(&self, url: &str) -> Option<&Directory> {
         let (machine, directory) = self.running().find(|(machine, _)| machine.url == url)?;
-        (!machine.is_behind_firewall || directory.former_url().is_some()).then_some(directory)
+        let listens = machine.listens_at_former_url.as_ref().is_some_and(|it| *it.borrow());
+        (!machine.is_behind_firewall || listens).then_some(directory)
     }
 
     fn break_streams(&self) {
@@ -306,6 +325,7 @@ fn round(size: usize, random: &mut ChaCha8Rng) -> Vec<(Action, usize)> {
             Action::Mistype,
             Action::MoveAsListed,
             Action::MoveUnderTypo,
+            Action::StopAndMoveUnderTypo,
             Action::MoveBehindFirewall,
         ];
         actions.push((changes[random.random_range(0..changes.len())], at));

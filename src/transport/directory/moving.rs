@@ -2,13 +2,18 @@
 //!
 //! A member is *moving* while its peers call it at a URL that is not listed. The listed URL may be
 //! mistyped or behind a firewall, and nobody knows that before the member has restarted. So until
-//! its peers call at the listed URL, a member announces every URL that may lead to it, and goes on
-//! listening at its *former* URL if it can.
+//! its peers call at the listed URL, a member announces every URL that may lead to it. If a peer
+//! cannot reach the new URL, the member also listens at its *former* one.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, net::IpAddr};
 
-use super::{Directory, KnownUrls, MAX_SUGGESTED, Sources, find};
-use crate::proto::Member;
+use tokio::sync::watch;
+
+use super::{Directory, MAX_SUGGESTED, Sources};
+use crate::{
+    config::{socket_path, split_url},
+    proto::Member,
+};
 
 impl Directory {
     /// Returns the URLs that this member announces to its peers. The first is
@@ -17,9 +22,9 @@ impl Directory {
         let id = self.shared.identity.member_id;
         let claimed = self.own_url();
         let sources = self.shared.sources.lock();
-        let called_at = self.called_at(&sources);
+        let called_at = sources.called_at();
         let listed = sources.member(id).map(Member::peer_urls).unwrap_or_default();
-        // A member that was stopped before the change knows of it only from the list of a peer.
+        // A member that was stopped before the change knows of it only from a peer that is ahead.
         let mut entries = sources.member(id).into_iter().chain(sources.unconfirmed.get(&id));
         let is_moving = called_at.as_ref().is_some_and(|url| entries.any(|it| !has_url(it, url)));
         // Flags and listeners count only for a move that the list has begun. Otherwise a copy of
@@ -31,54 +36,53 @@ impl Directory {
         urls.filter(|url| seen.insert(url.clone())).take(MAX_SUGGESTED).collect()
     }
 
-    /// Returns the URL at which peers have last reached this member. While some may depend on the
-    /// former URL, that is the one, so that the next start keeps it too.
-    pub(super) fn called_at(&self, sources: &Sources) -> Option<String> {
-        self.shared.former_url.borrow().clone().or_else(|| sources.called_at.clone())
-    }
-
-    /// Returns the URL at which peers reached this member before this start, if the list has
-    /// replaced it. The caller listens there [as long as it is needed](Self::former_url_released).
-    pub(crate) fn keep_former_url(&self, known: &KnownUrls) -> Option<String> {
-        let sources = self.shared.sources.lock();
-        let own = find(&sources.applied, self.shared.identity.member_id)?;
-        let former = known.called_at.clone().filter(|url| !has_url(own, url));
-        self.shared.former_url.send_replace(former);
+    /// Records the URL that this member had before this start, and at which it could listen again.
+    /// Returns a receiver that says whether it must do so at present.
+    pub(crate) fn set_former_url(&self, url: String) -> watch::Receiver<bool> {
+        let mut sources = self.shared.sources.lock();
+        sources.former_url = Some(url);
         self.review_former_url(&sources);
-        self.former_url()
+        self.shared.needs_former_url.subscribe()
     }
 
-    /// Returns the former URL of this member while a peer may need it.
-    pub(super) fn former_url(&self) -> Option<String> {
-        self.shared.former_url.borrow().clone()
-    }
-
-    /// Waits until no peer needs the former URL.
-    pub(crate) async fn former_url_released(&self) {
-        let mut former_url = self.shared.former_url.subscribe();
-        let _directory_lives = former_url.wait_for(Option::is_none).await;
-    }
-
-    /// Gives up the former URL.
-    pub(crate) fn release_former_url(&self) {
-        self.shared.former_url.send_replace(None);
-        self.shared.learned.notify_one();
-    }
-
-    /// Gives up the former URL once every peer calls at another. A peer that has not called yet may
-    /// be unable to, but it does not keep a URL from a member that is listed there now.
+    /// Decides whether a peer may need the former URL: one that has not called at another.
+    ///
+    /// A peer that is missing may wait for this member at the former URL, as this member waits for it.
+    /// But if members share a machine, it may as well be about to start on that port.
     pub(super) fn review_former_url(&self, sources: &Sources) {
-        let Some(former) = self.former_url() else { return };
+        let Some(former) = &sources.former_url else { return };
         let own = self.shared.identity.member_id;
         let peers = || sources.applied.members.iter().filter(|member| member.id != own);
-        let is_given_away = peers().any(|peer| has_url(peer, &former));
-        let calls_at = |peer: &Member| sources.addresses.get(&peer.id)?.calls_at.as_ref();
-        if !peers().any(|peer| calls_at(peer).map_or(!is_given_away, |url| *url == former)) {
-            self.release_former_url();
-        }
+        let is_port_shared = peers().any(|peer| {
+            let url = sources.reached(peer.id).unwrap_or(&peer.peer_url);
+            remote_host(url) == remote_host(former)
+        });
+        let is_needed = peers().any(|peer| {
+            let calls_at = sources.addresses.get(&peer.id).and_then(|it| it.calls_at.as_ref());
+            calls_at.is_none_or(|url| url == former)
+                && !(is_port_shared && self.is_missing(peer.id))
+        });
+        self.shared.needs_former_url.send_replace(is_needed);
+    }
+}
+
+impl Sources {
+    /// Returns the URL at which peers have last reached this member. If any still calls at the former
+    /// URL, that is the one, so that the next start keeps it too.
+    pub(super) fn called_at(&self) -> Option<String> {
+        let mut calls = self.addresses.values().map(|address| &address.calls_at);
+        let is_former_in_use = calls.any(|url| *url == self.former_url);
+        self.former_url.clone().filter(|_| is_former_in_use).or_else(|| self.last_call.clone())
     }
 }
 
 fn has_url(member: &Member, url: &str) -> bool {
     member.peer_urls().iter().any(|listed| listed == url)
+}
+
+/// Returns the host of a URL, or `None` if the URL leads to the caller's own machine.
+fn remote_host(url: &str) -> Option<&str> {
+    let host = split_url(url).0;
+    let is_loopback = host.parse().is_ok_and(|address: IpAddr| address.is_loopback());
+    (!is_loopback && host != "localhost" && socket_path(url).is_none()).then_some(host)
 }

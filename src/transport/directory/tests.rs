@@ -189,45 +189,51 @@ fn a_member_that_has_missed_the_change_of_its_url_learns_of_its_move_from_a_peer
 
 const FORMER: &str = "http://former:1";
 
-fn called_at(url: &str) -> KnownUrls {
-    KnownUrls { called_at: Some(url.to_owned()), ..KnownUrls::default() }
-}
-
 #[test]
-fn the_former_url_is_kept_until_every_peer_calls_at_another() {
+fn the_former_url_is_needed_until_every_peer_calls_at_another() {
     let directory = directory();
-    assert_eq!(directory.keep_former_url(&called_at("http://h:1")), None, "it is listed");
-    assert_eq!(directory.keep_former_url(&called_at(FORMER)).as_deref(), Some(FORMER));
-    for (peer, url) in [(2, "http://h:1"), (3, FORMER), (2, "http://h:1")] {
+    let is_needed = directory.set_former_url(FORMER.to_owned());
+    let listed = "http://h:1";
+    for (peer, url, stored) in [(2, listed, listed), (3, FORMER, FORMER), (2, listed, FORMER)] {
         directory.note_stream_from(peer, Some(url.to_owned()), false);
-        assert_eq!(directory.known_urls().called_at.as_deref(), Some(FORMER));
+        assert!(*is_needed.borrow());
+        assert_eq!(directory.known_urls().called_at.as_deref(), Some(stored));
     }
-    directory.note_stream_from(3, Some("http://h:1".to_owned()), false);
-    assert_eq!(directory.former_url(), None);
-    assert_eq!(directory.known_urls().called_at.as_deref(), Some("http://h:1"));
+    directory.note_stream_from(3, Some(listed.to_owned()), false);
+    assert!(!*is_needed.borrow());
+    assert_eq!(directory.known_urls().called_at.as_deref(), Some(listed));
 }
 
 #[test]
-fn a_peer_of_an_earlier_version_does_not_keep_the_former_url() {
+fn a_peer_of_an_earlier_version_does_not_need_the_former_url() {
     let directory = directory();
-    assert!(directory.keep_former_url(&called_at(FORMER)).is_some());
+    let is_needed = directory.set_former_url(FORMER.to_owned());
     for peer in [2, 3] {
+        assert!(*is_needed.borrow());
         directory.note_stream_from(peer, None, false);
     }
-    assert_eq!(directory.former_url(), None);
+    assert!(!*is_needed.borrow());
 }
 
 #[test]
-fn the_former_url_is_left_to_another_member_unless_a_peer_calls_there() {
-    for is_in_use in [false, true] {
+fn on_a_shared_machine_only_a_running_peer_needs_the_former_url() {
+    for (former, peer) in [("http://h:1", "http://h:2"), ("http://127.0.0.1:1", "unix://two")] {
         let directory = directory();
-        assert!(directory.keep_former_url(&called_at(FORMER)).is_some());
-        if is_in_use {
-            directory.note_stream_from(2, Some(FORMER.to_owned()), false);
-        }
-        list_at(&directory, FORMER);
-        assert_eq!(directory.former_url().is_some(), is_in_use);
+        directory.set_reached_url(2, peer.to_owned());
+        let is_needed = directory.set_former_url(former.to_owned());
+        assert!(!*is_needed.borrow());
+        directory.set_link(2, Some(peer));
+        assert!(*is_needed.borrow());
+        directory.set_link(2, None);
+        assert!(!*is_needed.borrow());
     }
+}
+
+#[test]
+fn a_peer_that_is_listed_at_the_former_url_by_mistake_still_needs_it() {
+    let directory = directory();
+    list_at(&directory, FORMER);
+    assert!(*directory.set_former_url(FORMER.to_owned()).borrow());
 }
 
 #[test]

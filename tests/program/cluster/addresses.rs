@@ -207,20 +207,23 @@ async fn a_url_that_only_the_member_itself_can_reach_costs_nothing_and_can_be_ta
 }
 
 #[tokio::test]
-async fn the_former_port_is_open_until_the_last_peer_has_reached_the_new_one() {
-    let mut cluster = Cluster::start(3).await;
+async fn the_former_port_is_opened_for_a_peer_that_needs_it_and_closed_when_that_stops() {
+    let mut cluster = Cluster::start(2).await;
     let former_port = cluster.node(2).peer_port;
-    cluster.node_mut(3).stop().await;
-    list_at(&cluster, 2, &format!("http://127.0.0.1:{}", free_port())).await;
+    cluster.node_mut(2).set_prelude("mkdir -p hidden && cd hidden");
+    list_at(&cluster, 2, "unix://peers").await;
     cluster.node_mut(2).stop().await;
-    cluster.node_mut(2).start().await;
-    cluster.node(2).wait_log("so it also listens at").await;
-    assert!(connects("127.0.0.1", former_port));
+    let occupied = TcpListener::bind(("127.0.0.1", former_port)).expect("a free port");
+    cluster.node_mut(2).spawn();
+    cluster.node(2).wait_log("this member is not at its former URL for now").await;
+    drop(occupied);
+    cluster.node_mut(2).wait_ready().await;
 
-    cluster.node_mut(3).start().await;
+    // Member 1 may be stopped to be started on that port.
+    cluster.node_mut(1).stop().await;
     until_closed(former_port).await;
+    cluster.node_mut(1).start().await;
     assert_all_write(&cluster).await;
-    cluster.assert_same_state().await;
 }
 
 #[tokio::test]

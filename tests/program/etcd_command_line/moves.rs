@@ -241,3 +241,25 @@ async fn flags_are_announced_only_if_they_have_changed_and_the_member_moves() {
     let _mover = site.start(0, &[&listener, &format!("--initial-advertise-peer-urls={mapped}")]);
     assert_eq!(announced_to(&site, 1).await, [mistyped, moved, mapped, elsewhere]);
 }
+
+#[tokio::test]
+async fn a_copy_does_not_take_the_older_list_of_a_peer_for_a_move() {
+    let site = Site::new();
+    let [mover, absent, witness] = start_three(&site).await;
+    drop(absent);
+    let moved = new_url();
+    list_at(&site, 0, &moved).await;
+    drop(mover);
+    let mover = start_at(&site, 0, &moved);
+    until_stored(&site, 0, |line| line == format!("called-at {moved}")).await;
+    until_writable(&site, 0).await;
+    mover.terminate().await;
+    drop(witness);
+
+    let _lagging = site.start(1, &[]);
+    site.logged(1, "listening for members").await;
+    let _copy = start_at(&site, 0, &new_url());
+    // A member surveys its peers before it opens its first stream.
+    site.logged(0, "established TCP streaming connection").await;
+    assert_eq!(announced_to(&site, 2).await, [moved]);
+}
