@@ -25,8 +25,11 @@ use std::{
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
-use self::address::{Address, MAX_SUGGESTED};
 pub(crate) use self::known_urls::KnownUrls;
+use self::{
+    address::{Address, MAX_SUGGESTED},
+    moving::FormerUrl,
+};
 use crate::{
     config::is_https,
     metrics::{PeerTraffic, Traffic},
@@ -96,8 +99,8 @@ struct Sources {
     /// URL at which a peer has last opened a stream to this member. One for each peer would keep a
     /// former URL alive for as long as any peer is down.
     last_call: Option<String>,
-    /// URL at which peers reached this member before this start, if it listens elsewhere now.
-    former_url: Option<String>,
+    /// Set until all peers have followed this member's move.
+    former: Option<FormerUrl>,
 }
 
 impl Directory {
@@ -108,7 +111,7 @@ impl Directory {
             unconfirmed: BTreeMap::new(),
             addresses: BTreeMap::new(),
             last_call: None,
-            former_url: None,
+            former: None,
         };
         let directory = Self {
             shared: Arc::new(DirectoryState {
@@ -197,7 +200,7 @@ impl Directory {
         sources.unconfirmed.retain(|id, unconfirmed| is_news(&applied, *id, &unconfirmed.peer_url));
         sources.applied = applied;
         sources.forget_removed();
-        self.review_former_url(&sources);
+        self.review_former_url(&mut sources);
         self.publish(&sources);
         self.shared.learned.notify_one();
     }
@@ -388,7 +391,7 @@ impl Directory {
         let mut sources = self.shared.sources.lock();
         let Some(url) = url else {
             self.shared.links.lock().remove(&peer);
-            return self.review_former_url(&sources);
+            return self.review_former_url(&mut sources);
         };
         self.shared.links.lock().insert(peer, Instant::now());
         // Guesses would only delay later attempts to connect.
@@ -396,7 +399,7 @@ impl Directory {
         let address = sources.address(peer);
         address.suggested.clear();
         address.reached = Some(url.to_owned());
-        self.review_former_url(&sources);
+        self.review_former_url(&mut sources);
         self.shared.learned.notify_one();
     }
 
@@ -409,7 +412,7 @@ impl Directory {
         address.calls_with_tls = has_tls;
         sources.last_call = url;
         sources.forget_reported_url(self.shared.identity.member_id);
-        self.review_former_url(&sources);
+        self.review_former_url(&mut sources);
         drop(sources);
         self.shared.learned.notify_one();
         self.shared.calls.lock().entry(peer).or_default().send_replace(());

@@ -1,8 +1,13 @@
 //! IP addresses of this machine.
 
-use std::{fs, net::IpAddr};
+use std::{
+    fs,
+    net::{IpAddr, UdpSocket},
+};
 
 use nix::{ifaddrs::getifaddrs, net::if_::InterfaceFlags};
+
+use crate::config::{socket_path, split_url};
 
 /// IPv4 routing table; see `proc_pid_net(5)`.
 const ROUTES: &str = "/proc/net/route";
@@ -13,6 +18,12 @@ const ROUTES: &str = "/proc/net/route";
 pub fn main_address(takes_ipv6: bool) -> Option<IpAddr> {
     let default = fs::read_to_string(ROUTES).ok().and_then(|routes| default_interface(&routes));
     choose(addresses(), default.as_deref(), takes_ipv6)
+}
+
+/// Returns whether a URL leads to this machine: only then can a socket have its address. Blocks
+/// while a host name is looked up.
+pub fn is_on_this_machine(url: &str) -> bool {
+    socket_path(url).is_some() || UdpSocket::bind((split_url(url).0, 0)).is_ok()
 }
 
 /// Returns the interface of the default route with the smallest metric.
@@ -61,6 +72,15 @@ fn addresses() -> Vec<(String, IpAddr)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_url_is_on_this_machine_if_a_socket_can_have_its_address() {
+        for url in ["http://127.0.0.7:1", "https://localhost:2", "unix://peers"] {
+            assert!(is_on_this_machine(url), "{url}");
+        }
+        // RFC 5737 reserves this address for documentation.
+        assert!(!is_on_this_machine("http://192.0.2.1:1"));
+    }
 
     #[test]
     fn the_default_route_names_the_interface() {

@@ -17,7 +17,10 @@ use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
 
 use tokio::{task::spawn_blocking, time::sleep};
 
-use super::{interfaces::main_address, peer_port::bind_peers};
+use super::{
+    interfaces::{is_on_this_machine, main_address},
+    peer_port::bind_peers,
+};
 use crate::{
     config::{is_https, is_unspecified, normalize_peer_url, split_url, start_command, url_like},
     error::Fatal,
@@ -241,10 +244,12 @@ impl Parts {
         let addresses = &self.config.addresses;
         let Some(own) = running.directory.own_url() else { return };
         let former = called_at.filter(|former| !addresses.is_same_listener(former, &own));
-        if let Some((port, url)) = self.peer_port.get().zip(former) {
-            let is_needed = running.directory.set_former_url(url.clone());
-            port.serve_former_url(&url, is_needed, addresses).await;
-        }
+        let Some((port, url)) = self.peer_port.get().zip(former) else { return };
+        let peers = running.directory.peers();
+        let lookup = spawn_blocking(move || peers.iter().any(|(_, url)| is_on_this_machine(url)));
+        let Ok(shares_machine) = lookup.await else { return };
+        let is_needed = running.directory.set_former_url(url.clone(), shares_machine);
+        port.serve_former_url(&url, is_needed, addresses).await;
     }
 
     /// Has this member's present URL replicated, if it differs from the stored one.

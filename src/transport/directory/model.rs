@@ -177,7 +177,7 @@ impl World {
         directory.recall(&known);
         let can_listen = machine.is_behind_firewall && self.omitted != Omitted::FormerUrl;
         let former = known.called_at.filter(|url| can_listen && *url == machine.url);
-        machine.listens_at_former_url = former.map(|url| directory.set_former_url(url));
+        machine.listens_at_former_url = former.map(|url| directory.set_former_url(url, false));
         if self.omitted != Omitted::Flags {
             directory.suggest(machine.id, &machine.url_in_flags);
         }

@@ -5,15 +5,20 @@
 //! its peers call at the listed URL, a member announces every URL that may lead to it. If a peer
 //! cannot reach the new URL, the member also listens at its *former* one.
 
-use std::{collections::BTreeSet, net::IpAddr};
+use std::collections::BTreeSet;
 
 use tokio::sync::watch;
 
 use super::{Directory, MAX_SUGGESTED, Sources};
-use crate::{
-    config::{socket_path, split_url},
-    proto::Member,
-};
+use crate::proto::Member;
+
+/// URL at which peers reached this member before this start, although it listens elsewhere now.
+#[derive(Debug, Clone)]
+pub(super) struct FormerUrl {
+    url: String,
+    /// Whether a peer was last reached on this member's machine.
+    shares_machine: bool,
+}
 
 impl Directory {
     /// Returns the URLs that this member announces to its peers. The first is
@@ -38,10 +43,14 @@ impl Directory {
 
     /// Records the URL that this member had before this start, and at which it could listen again.
     /// Returns a receiver that says whether it must do so at present.
-    pub(crate) fn set_former_url(&self, url: String) -> watch::Receiver<bool> {
+    pub(crate) fn set_former_url(
+        &self,
+        url: String,
+        shares_machine: bool,
+    ) -> watch::Receiver<bool> {
         let mut sources = self.shared.sources.lock();
-        sources.former_url = Some(url);
-        self.review_former_url(&sources);
+        sources.former = Some(FormerUrl { url, shares_machine });
+        self.review_former_url(&mut sources);
         self.shared.needs_former_url.subscribe()
     }
 
@@ -49,20 +58,21 @@ impl Directory {
     ///
     /// A peer that is missing may wait for this member at the former URL, as this member waits for it.
     /// But if members share a machine, it may as well be about to start on that port.
-    pub(super) fn review_former_url(&self, sources: &Sources) {
-        let Some(former) = &sources.former_url else { return };
-        let own = self.shared.identity.member_id;
-        let peers = || sources.applied.members.iter().filter(|member| member.id != own);
-        let is_port_shared = peers().any(|peer| {
-            let url = sources.reached(peer.id).unwrap_or(&peer.peer_url);
-            remote_host(url) == remote_host(former)
-        });
-        let is_needed = peers().any(|peer| {
-            let calls_at = sources.addresses.get(&peer.id).and_then(|it| it.calls_at.as_ref());
-            calls_at.is_none_or(|url| url == former)
-                && !(is_port_shared && self.is_missing(peer.id))
-        });
+    pub(super) fn review_former_url(&self, sources: &mut Sources) {
+        let Some(former) = sources.former.clone() else { return };
+        let calls_at = |id| sources.addresses.get(id)?.calls_at.as_ref();
+        let ids = sources.applied.members.iter().map(|member| &member.id);
+        let peers = ids.filter(|id| **id != self.shared.identity.member_id);
+        let behind =
+            Vec::from_iter(peers.filter(|id| calls_at(id).is_none_or(|url| *url == former.url)));
+        let is_needed = behind.iter().any(|id| !former.shares_machine || !self.is_missing(**id));
         self.shared.needs_former_url.send_replace(is_needed);
+        // The move is complete. A member that is added later has never known the former URL.
+        if behind.is_empty() {
+            sources.last_call.take_if(|url| *url == former.url);
+            sources.former = None;
+            self.shared.learned.notify_one();
+        }
     }
 }
 
@@ -70,19 +80,12 @@ impl Sources {
     /// Returns the URL at which peers have last reached this member. If any still calls at the former
     /// URL, that is the one, so that the next start keeps it too.
     pub(super) fn called_at(&self) -> Option<String> {
-        let mut calls = self.addresses.values().map(|address| &address.calls_at);
-        let is_former_in_use = calls.any(|url| *url == self.former_url);
-        self.former_url.clone().filter(|_| is_former_in_use).or_else(|| self.last_call.clone())
+        let former = self.former.as_ref().map(|former| &former.url);
+        let mut calls = self.addresses.values().filter_map(|address| address.calls_at.as_ref());
+        calls.find(|url| Some(*url) == former).or(self.last_call.as_ref()).cloned()
     }
 }
 
 fn has_url(member: &Member, url: &str) -> bool {
     member.peer_urls().iter().any(|listed| listed == url)
-}
-
-/// Returns the host of a URL, or `None` if the URL leads to the caller's own machine.
-fn remote_host(url: &str) -> Option<&str> {
-    let host = split_url(url).0;
-    let is_loopback = host.parse().is_ok_and(|address: IpAddr| address.is_loopback());
-    (!is_loopback && host != "localhost" && socket_path(url).is_none()).then_some(host)
 }

@@ -192,7 +192,7 @@ const FORMER: &str = "http://former:1";
 #[test]
 fn the_former_url_is_needed_until_every_peer_calls_at_another() {
     let directory = directory();
-    let is_needed = directory.set_former_url(FORMER.to_owned());
+    let is_needed = directory.set_former_url(FORMER.to_owned(), false);
     let listed = "http://h:1";
     for (peer, url, stored) in [(2, listed, listed), (3, FORMER, FORMER), (2, listed, FORMER)] {
         directory.note_stream_from(peer, Some(url.to_owned()), false);
@@ -207,7 +207,7 @@ fn the_former_url_is_needed_until_every_peer_calls_at_another() {
 #[test]
 fn a_peer_of_an_earlier_version_does_not_need_the_former_url() {
     let directory = directory();
-    let is_needed = directory.set_former_url(FORMER.to_owned());
+    let is_needed = directory.set_former_url(FORMER.to_owned(), false);
     for peer in [2, 3] {
         assert!(*is_needed.borrow());
         directory.note_stream_from(peer, None, false);
@@ -217,23 +217,24 @@ fn a_peer_of_an_earlier_version_does_not_need_the_former_url() {
 
 #[test]
 fn on_a_shared_machine_only_a_running_peer_needs_the_former_url() {
-    for (former, peer) in [("http://h:1", "http://h:2"), ("http://127.0.0.1:1", "unix://two")] {
-        let directory = directory();
-        directory.set_reached_url(2, peer.to_owned());
-        let is_needed = directory.set_former_url(former.to_owned());
-        assert!(!*is_needed.borrow());
-        directory.set_link(2, Some(peer));
-        assert!(*is_needed.borrow());
-        directory.set_link(2, None);
-        assert!(!*is_needed.borrow());
-    }
+    let directory = directory();
+    let is_needed = directory.set_former_url(FORMER.to_owned(), true);
+    assert!(!*is_needed.borrow());
+    directory.set_link(2, Some("http://h:2"));
+    assert!(*is_needed.borrow());
+    directory.set_link(2, None);
+    assert!(!*is_needed.borrow());
 }
 
 #[test]
-fn a_peer_that_is_listed_at_the_former_url_by_mistake_still_needs_it() {
+fn a_member_that_is_added_after_a_move_does_not_need_the_former_url() {
     let directory = directory();
-    list_at(&directory, FORMER);
-    assert!(*directory.set_former_url(FORMER.to_owned()).borrow());
+    directory.recall(&KnownUrls { called_at: Some(FORMER.to_owned()), ..KnownUrls::default() });
+    directory.set(Arc::new(members(vec![member(1, 11)], vec![2, 3, 9])));
+    let is_needed = directory.set_former_url(FORMER.to_owned(), false);
+    directory.set(Arc::new(members(vec![member(1, 11), member(4, 0)], vec![2, 3, 9])));
+    assert!(!*is_needed.borrow());
+    assert_eq!(directory.known_urls().called_at, None, "the next start would open it");
 }
 
 #[test]
