@@ -2,7 +2,7 @@
 
 use std::{
     fs,
-    net::{IpAddr, UdpSocket},
+    net::{IpAddr, ToSocketAddrs as _},
 };
 
 use nix::{ifaddrs::getifaddrs, net::if_::InterfaceFlags};
@@ -20,10 +20,12 @@ pub fn main_address(takes_ipv6: bool) -> Option<IpAddr> {
     choose(addresses(), default.as_deref(), takes_ipv6)
 }
 
-/// Returns whether a URL leads to this machine: only then can a socket have its address. Blocks
-/// while a host name is looked up.
+/// Returns whether a URL leads to this machine. Blocks while a host name is looked up.
 pub fn is_on_this_machine(url: &str) -> bool {
-    socket_path(url).is_some() || UdpSocket::bind((split_url(url).0, 0)).is_ok()
+    // Binding a socket would prove nothing: with `ip_nonlocal_bind`, any address succeeds.
+    let is_own = |ip: IpAddr| ip.is_loopback() || addresses().iter().any(|(_, own)| *own == ip);
+    let resolved = || (split_url(url).0, 0).to_socket_addrs().into_iter().flatten();
+    socket_path(url).is_some() || resolved().any(|address| is_own(address.ip()))
 }
 
 /// Returns the interface of the default route with the smallest metric.
@@ -74,7 +76,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_url_is_on_this_machine_if_a_socket_can_have_its_address() {
+    fn a_url_is_on_this_machine_if_it_is_local_or_an_interface_has_its_address() {
+        for (_, address) in addresses() {
+            assert!(is_on_this_machine(&crate::config::http_url(&address.to_string(), 1)));
+        }
         for url in ["http://127.0.0.7:1", "https://localhost:2", "unix://peers"] {
             assert!(is_on_this_machine(url), "{url}");
         }

@@ -57,15 +57,17 @@ impl Directory {
     /// Decides whether a peer may need the former URL: one that has not called at another.
     ///
     /// A peer that is missing may wait for this member at the former URL, as this member waits for it.
-    /// But if members share a machine, it may as well be about to start on that port.
+    /// But if members share a machine, or another is listed at that URL now, a missing peer may as well
+    /// be about to start on that port.
     pub(super) fn review_former_url(&self, sources: &mut Sources) {
         let Some(former) = sources.former.clone() else { return };
-        let calls_at = |id| sources.addresses.get(id)?.calls_at.as_ref();
-        let ids = sources.applied.members.iter().map(|member| &member.id);
-        let peers = ids.filter(|id| **id != self.shared.identity.member_id);
-        let behind =
-            Vec::from_iter(peers.filter(|id| calls_at(id).is_none_or(|url| *url == former.url)));
-        let is_needed = behind.iter().any(|id| !former.shares_machine || !self.is_missing(**id));
+        let own = self.shared.identity.member_id;
+        let peers = || sources.applied.members.iter().filter(|member| member.id != own);
+        let calls_at = |peer: &Member| sources.addresses.get(&peer.id)?.calls_at.as_ref();
+        let is_behind = |peer: &&Member| calls_at(peer).is_none_or(|url| *url == former.url);
+        let behind = Vec::from_iter(peers().filter(is_behind).map(|peer| peer.id));
+        let is_contested = former.shares_machine || peers().any(|peer| has_url(peer, &former.url));
+        let is_needed = behind.iter().any(|id| !is_contested || !self.is_missing(*id));
         self.shared.needs_former_url.send_replace(is_needed);
         // The move is complete. A member that is added later has never known the former URL.
         if behind.is_empty() {

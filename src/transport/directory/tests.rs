@@ -227,6 +227,17 @@ fn on_a_shared_machine_only_a_running_peer_needs_the_former_url() {
 }
 
 #[test]
+fn the_former_url_is_left_to_a_member_that_is_listed_there_unless_a_running_peer_needs_it() {
+    let directory = directory();
+    let is_needed = directory.set_former_url(FORMER.to_owned(), false);
+    assert!(*is_needed.borrow());
+    list_at(&directory, FORMER);
+    assert!(!*is_needed.borrow());
+    directory.set_link(2, Some("http://h:2"));
+    assert!(*is_needed.borrow());
+}
+
+#[test]
 fn a_member_that_is_added_after_a_move_does_not_need_the_former_url() {
     let directory = directory();
     directory.recall(&KnownUrls { called_at: Some(FORMER.to_owned()), ..KnownUrls::default() });
