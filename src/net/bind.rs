@@ -267,6 +267,11 @@ impl Sockets {
         })
     }
 
+    /// Makes all sockets refuse plain connections, whatever their acceptor allows.
+    pub(crate) fn require_tls(&mut self) {
+        self.0.iter_mut().for_each(|(_, security)| *security = Some(Security::Tls));
+    }
+
     /// Returns the URL of each TCP socket. One that is not for a single scheme gets that of `url`.
     pub fn tcp_urls(&self, url: &str) -> Vec<String> {
         let url_of = |(socket, security): &(Bound, Option<Security>)| {

@@ -9,7 +9,7 @@ use tokio::{sync::watch, task::spawn_blocking, time::timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    config::Addresses,
+    config::{Addresses, is_https},
     error::Fatal,
     net::{
         listener::{self, ConnectionLimits, Reports, Sockets, Timeouts},
@@ -85,7 +85,11 @@ impl PeerPort {
         addresses: &Addresses,
         shutdown: CancellationToken,
     ) -> Result<(), Fatal> {
-        let sockets = bind_peers(addresses, url).await?;
+        let mut sockets = bind_peers(addresses, url).await?;
+        // The acceptor follows the new URL, which may be a plain one in a private network.
+        if is_https(url) {
+            sockets.require_tls();
+        }
         let connections = MAX_FORMER_CONNECTIONS.min(ConnectionLimits::allowed().peers);
         let timeouts = Timeouts { drain: FORMER_DRAIN, ..Timeouts::default() };
         self.serve_with(sockets, connections, timeouts, shutdown)

@@ -166,6 +166,30 @@ async fn plain_connections_end_only_once_tls_works_and_then_for_good() {
     assert!(node.failure().contains("it has no certificate"), "{}", node.failure());
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_former_https_url_never_accepts_plain_connections() {
+    let mut cluster = Cluster::new(3);
+    let authority = Authority::new(cluster.dir(), "ca");
+    let files = authority.issue("member", |_| {});
+    let urls = list(&cluster, "https");
+    for id in 1..=3 {
+        certify(&mut cluster, id, &authority, &files);
+        cluster.node_mut(id).set("--cluster", urls.clone());
+    }
+    cluster.start_all().await;
+    // The others do not find this plain socket, so they need the former URL.
+    cluster.node_mut(2).set_prelude("mkdir -p hidden && cd hidden");
+    cluster
+        .http(2)
+        .expect(204, Method::PUT, "/-/members/2", r#"{"peer_url":"unix://peers"}"#)
+        .await;
+    cluster.node_mut(2).stop().await;
+    cluster.node_mut(2).start().await;
+    cluster.node(2).wait_log("so it also listens at https://").await;
+    let plain = Endpoint::new(2, cluster.node(2).peer_port);
+    plain.expect(400, Method::GET, "/raft/founding", "").await;
+}
+
 /// Stops the writers, and checks that every acknowledged key is there.
 async fn finish(cluster: &Cluster, writers: Vec<JoinHandle<usize>>, stop: &AtomicBool) {
     stop.store(true, Ordering::Relaxed);
