@@ -150,12 +150,13 @@ impl Parts {
         slog::info!(self.logger, "ready to serve client requests");
     }
 
+    /// Returns the answers that arrive in time. A silent peer costs only its own.
     async fn ask_all(&self, peers: impl Iterator<Item = (u64, String)>) -> Vec<FoundingHello> {
         let client = &self.client;
         let own = self.config.id;
-        let questions = peers
-            .filter(|(id, _)| *id != own)
-            .map(|(_, url)| async move { client.hello(&url).await.ok() });
+        let questions = peers.filter(|(id, _)| *id != own).map(|(_, url)| async move {
+            tokio::time::timeout(OWN_URL_TIMEOUT, client.hello(&url)).await.ok()?.ok()
+        });
         join_all(questions).await.into_iter().flatten().collect()
     }
 
@@ -173,10 +174,8 @@ impl Parts {
         let stored = stored.or(in_flags).or_else(joined_as).or(advertised).unwrap_or_default();
         let listed = members.members.iter().map(|m| (m.id, m.peer_url.clone()));
         let peers: BTreeSet<_> = listed.chain(self.stored_reached_urls()).collect();
-        let asked = tokio::time::timeout(OWN_URL_TIMEOUT, self.ask_all(peers.into_iter()));
-        let newest = asked
-            .await
-            .unwrap_or_default()
+        let answers = self.ask_all(peers.into_iter()).await;
+        let newest = answers
             .into_iter()
             .filter(|hello| hello.cluster_id == replicated.cluster_id)
             .filter(|hello| hello.applied_index > replicated.applied_index)

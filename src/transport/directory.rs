@@ -341,7 +341,9 @@ impl Directory {
     /// Returns what the next start needs to know, because the listed URLs may all be wrong.
     pub(crate) fn known_urls(&self) -> KnownUrls {
         let sources = self.shared.sources.lock();
-        let mut known = KnownUrls { called_at: sources.called_at(), ..KnownUrls::default() };
+        let former = sources.former.as_ref().map(|former| former.url.clone());
+        let mut known =
+            KnownUrls { called_at: sources.called_at(), former, ..KnownUrls::default() };
         for (id, address) in &sources.addresses {
             known.reached.extend(address.reached.clone().map(|url| (*id, url)));
             // This member's own suggestions are valid only for this start.

@@ -224,11 +224,18 @@ impl Parts {
         if self.remembered_url().is_none_or(|first| !advertised.contains(&first)) {
             advertised.iter().for_each(|url| running.directory.suggest(self.config.id, url));
         }
+        let former = running.directory.own_url().and_then(|own| {
+            stored.former_url(|url| !self.config.addresses.is_same_listener(url, &own))
+        });
+        // The file must not be written without that URL while the peers' hosts are being looked up.
+        if let Some(url) = &former {
+            running.directory.set_former_url(url.clone(), true);
+        }
         let parts = Arc::clone(self);
         tokio::spawn(async move {
             let kept = async {
                 tokio::join!(
-                    parts.keep_former_url(&running, stored.called_at.clone()),
+                    parts.keep_former_url(&running, former),
                     parts.announce_peer_url(&running),
                     parts.tell_newcomers(&running),
                     parts.follow_scheme(&running),
@@ -240,16 +247,13 @@ impl Parts {
     }
 
     /// Keeps the URL at which peers reached this member before this start usable while they need it.
-    async fn keep_former_url(&self, running: &Running, called_at: Option<String>) {
-        let addresses = &self.config.addresses;
-        let Some(own) = running.directory.own_url() else { return };
-        let former = called_at.filter(|former| !addresses.is_same_listener(former, &own));
+    async fn keep_former_url(&self, running: &Running, former: Option<String>) {
         let Some((port, url)) = self.peer_port.get().zip(former) else { return };
         let peers = running.directory.peers();
         let lookup = spawn_blocking(move || peers.iter().any(|(_, url)| is_on_this_machine(url)));
         let Ok(shares_machine) = lookup.await else { return };
         let is_needed = running.directory.set_former_url(url.clone(), shares_machine);
-        port.serve_former_url(&url, is_needed, addresses).await;
+        port.serve_former_url(&url, is_needed, &self.config.addresses).await;
     }
 
     /// Has this member's present URL replicated, if it differs from the stored one.

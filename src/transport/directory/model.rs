@@ -40,6 +40,8 @@ enum Action {
     StopAndMoveUnderTypo,
     /// Lists a URL at which the member can listen, but which a firewall blocks, and restarts it.
     MoveBehindFirewall,
+    /// Does the same while all members run, with a firewall that blocks only one of them.
+    MoveOutOfOnePeersReach,
 }
 
 /// Part of the mechanism that a run leaves out, to show that the model misses it.
@@ -53,16 +55,19 @@ enum Omitted {
     FormerUrl,
     ReportsOfThirdMembers,
     StoredCall,
+    StoredFormerUrl,
     StoredSuggestions,
 }
 
 struct Machine {
     id: u64,
-    /// The only URL that leads here.
+    /// The only URL that leads here, but for `partly_open`.
     url: String,
     url_in_flags: String,
     /// Whether `url` leads here only while the member keeps it as its former URL.
     is_behind_firewall: bool,
+    /// Listed URL that leads here, and the one peer that needs `url` instead.
+    partly_open: Option<(String, u64)>,
     listens_at_former_url: Option<watch::Receiver<bool>>,
     list: Arc<Members>,
     /// Number of changes in `list`.
@@ -90,6 +95,7 @@ impl World {
             url: member.peer_url.clone(),
             url_in_flags: member.peer_url.clone(),
             is_behind_firewall: false,
+            partly_open: None,
             listens_at_former_url: None,
             list: Arc::clone(&list),
             version: 0,
@@ -119,12 +125,20 @@ impl World {
     /// Carries out an action on the machine with this index. Returns whether it was possible.
     fn act(&mut self, action: Action, at: usize) -> bool {
         let runs = self.machines[at].directory.is_some();
+        let all_run = self.running().count() == self.machines.len();
         match action {
+            // A member keeps only one former URL, so such a move must end before the next fails.
+            Action::Mistype | Action::MoveBehindFirewall | Action::MoveOutOfOnePeersReach
+                if self.machines[at].partly_open.is_some() =>
+            {
+                return false;
+            }
             Action::Stop if runs => self.stop(at),
             Action::Start if !runs => self.start(at),
             Action::Mistype if self.has_quorum() => drop(self.list_at_new_url(at)),
             Action::MoveAsListed if self.has_quorum() => {
                 self.machines[at].url = self.list_at_new_url(at);
+                self.machines[at].partly_open = None;
                 // The listener at the former URL goes only with the process.
                 if mem::take(&mut self.machines[at].is_behind_firewall) && runs {
                     self.stop(at);
@@ -144,10 +158,11 @@ impl World {
                 }
             }
             Action::MoveBehindFirewall if runs && self.has_quorum() => {
-                self.list_at_new_url(at);
-                self.stop(at);
-                self.machines[at].is_behind_firewall = true;
-                self.start(at);
+                self.move_behind_firewall(at, None);
+            }
+            Action::MoveOutOfOnePeersReach if all_run => {
+                let peer = self.machines[(at + 1) % self.machines.len()].id;
+                self.move_behind_firewall(at, Some(peer));
             }
             _ => return false,
         }
@@ -155,11 +170,21 @@ impl World {
         true
     }
 
+    /// Moves a member to a URL that is blocked for one peer, or else for all.
+    fn move_behind_firewall(&mut self, at: usize, only_for: Option<u64>) {
+        let url = self.list_at_new_url(at);
+        self.stop(at);
+        self.machines[at].is_behind_firewall = true;
+        self.machines[at].partly_open = only_for.map(|peer| (url, peer));
+        self.start(at);
+    }
+
     fn stop(&mut self, at: usize) {
         let machine = &mut self.machines[at];
         let mut known = machine.directory.take().expect("it runs").known_urls();
         match self.omitted {
             Omitted::StoredCall => known.called_at = None,
+            Omitted::StoredFormerUrl => known.former = None,
             Omitted::StoredSuggestions => known.suggested.clear(),
             _ => {}
         }
@@ -176,7 +201,8 @@ impl World {
         let known = KnownUrls::parse(&machine.file);
         directory.recall(&known);
         let can_listen = machine.is_behind_firewall && self.omitted != Omitted::FormerUrl;
-        let former = known.called_at.filter(|url| can_listen && *url == machine.url);
+        let former = known.former_url(|url| url != machine.list.members[at].peer_url);
+        let former = former.filter(|url| can_listen && *url == machine.url);
         machine.listens_at_former_url = former.map(|url| directory.set_former_url(url, false));
         if self.omitted != Omitted::Flags {
             directory.suggest(machine.id, &machine.url_in_flags);
@@ -190,6 +216,7 @@ impl World {
         machine.url.clone_from(&url);
         machine.url_in_flags = url;
         machine.is_behind_firewall = false;
+        machine.partly_open = None;
         self.start(at);
     }
 
@@ -232,16 +259,22 @@ impl World {
         }
     }
 
-    fn at_url(&self, url: &str) -> Option<&Directory> {
-        let (machine, directory) = self.running().find(|(machine, _)| machine.url == url)?;
-        let listens = machine.listens_at_former_url.as_ref().is_some_and(|it| *it.borrow());
-        (!machine.is_behind_firewall || listens).then_some(directory)
+    /// Returns the member that `caller` reaches at a URL.
+    fn at_url(&self, caller: u64, url: &str) -> Option<&Directory> {
+        let leads_to = |machine: &Machine| match &machine.partly_open {
+            Some((listed, blocked)) if *blocked != caller => listed == url,
+            _ => {
+                let listens = machine.listens_at_former_url.as_ref().is_some_and(|it| *it.borrow());
+                machine.url == url && (!machine.is_behind_firewall || listens)
+            }
+        };
+        self.running().find_map(|(machine, directory)| leads_to(machine).then_some(directory))
     }
 
     fn break_streams(&self) {
-        for (_, directory) in self.running() {
-            for (peer, _) in directory.peers().iter().filter(|(_, url)| self.at_url(url).is_none())
-            {
+        for (machine, directory) in self.running() {
+            let is_broken = |url: &str| self.at_url(machine.id, url).is_none();
+            for (peer, _) in directory.peers().iter().filter(|(_, url)| is_broken(url)) {
                 directory.set_link(*peer, None);
             }
         }
@@ -255,7 +288,7 @@ impl World {
     fn open_streams(&self, id: u64, directory: &Directory) {
         for (peer, _) in directory.peers().into_iter().filter(|it| directory.is_missing(it.0)) {
             let urls = directory.peer_urls(peer);
-            let found = urls.iter().find_map(|url| Some((url, self.at_url(url)?)));
+            let found = urls.iter().find_map(|url| Some((url, self.at_url(id, url)?)));
             let Some((url, receiver)) = found else { continue };
             self.announce(id, directory, receiver);
             receiver.claim(id, &directory.own_url().expect("it is listed"));
@@ -272,7 +305,7 @@ impl World {
         if !is_cut_off && !peers.iter().any(|(peer, _)| directory.is_missing(*peer)) {
             return;
         }
-        for asked in peers.iter().filter_map(|(_, url)| self.at_url(url)) {
+        for asked in peers.iter().filter_map(|(_, url)| self.at_url(id, url)) {
             if is_cut_off && self.omitted != Omitted::ListsOfPeers {
                 let mut list = Members::clone(&asked.applied());
                 list.members.retain(|member| member.id == id);
@@ -327,6 +360,7 @@ fn round(size: usize, random: &mut ChaCha8Rng) -> Vec<(Action, usize)> {
             Action::MoveUnderTypo,
             Action::StopAndMoveUnderTypo,
             Action::MoveBehindFirewall,
+            Action::MoveOutOfOnePeersReach,
         ];
         actions.push((changes[random.random_range(0..changes.len())], at));
         if random.random_ratio(1, 4) {
@@ -377,6 +411,7 @@ fn every_part_of_the_mechanism_is_needed() {
         Omitted::FormerUrl,
         Omitted::ReportsOfThirdMembers,
         Omitted::StoredCall,
+        Omitted::StoredFormerUrl,
         Omitted::StoredSuggestions,
     ] {
         assert!((0..MAX_WALKS).any(|seed| walk(3, seed, omitted).is_some()), "{omitted:?}");

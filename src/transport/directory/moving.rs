@@ -15,7 +15,7 @@ use crate::proto::Member;
 /// URL at which peers reached this member before this start, although it listens elsewhere now.
 #[derive(Debug, Clone)]
 pub(super) struct FormerUrl {
-    url: String,
+    pub url: String,
     /// Whether a peer was last reached on this member's machine.
     shares_machine: bool,
 }
@@ -58,19 +58,23 @@ impl Directory {
     ///
     /// A peer that is missing may wait for this member at the former URL, as this member waits for it.
     /// But if members share a machine, or another is listed at that URL now, a missing peer may as well
-    /// be about to start on that port.
+    /// be about to start on that port. Then it counts only if it was calling there.
     pub(super) fn review_former_url(&self, sources: &mut Sources) {
         let Some(former) = sources.former.clone() else { return };
         let own = self.shared.identity.member_id;
-        let peers = || sources.applied.members.iter().filter(|member| member.id != own);
+        let mut peers = sources.merged().members;
+        peers.retain(|member| member.id != own);
         let calls_at = |peer: &Member| sources.addresses.get(&peer.id)?.calls_at.as_ref();
         let is_behind = |peer: &&Member| calls_at(peer).is_none_or(|url| *url == former.url);
-        let behind = Vec::from_iter(peers().filter(is_behind).map(|peer| peer.id));
-        let is_contested = former.shares_machine || peers().any(|peer| has_url(peer, &former.url));
-        let is_needed = behind.iter().any(|id| !is_contested || !self.is_missing(*id));
-        self.shared.needs_former_url.send_replace(is_needed);
-        // The move is complete. A member that is added later has never known the former URL.
-        if behind.is_empty() {
+        let behind = Vec::from_iter(peers.iter().filter(is_behind));
+        let is_contested =
+            former.shares_machine || peers.iter().any(|peer| has_url(peer, &former.url));
+        let counts =
+            |peer: &&Member| !is_contested || calls_at(peer).is_some() || !self.is_missing(peer.id);
+        self.shared.needs_former_url.send_replace(behind.iter().any(counts));
+        // The move is complete, unless this member is joining and may not know its peers yet. A member
+        // that is added later has never known the former URL.
+        if behind.is_empty() && !sources.applied.members.is_empty() {
             sources.last_call.take_if(|url| *url == former.url);
             sources.former = None;
             self.shared.learned.notify_one();
@@ -80,7 +84,7 @@ impl Directory {
 
 impl Sources {
     /// Returns the URL at which peers have last reached this member. If any still calls at the former
-    /// URL, that is the one, so that the next start keeps it too.
+    /// URL, that is the one, so that a further move keeps it too.
     pub(super) fn called_at(&self) -> Option<String> {
         let former = self.former.as_ref().map(|former| &former.url);
         let mut calls = self.addresses.values().filter_map(|address| address.calls_at.as_ref());

@@ -259,3 +259,36 @@ fn a_caller_is_looked_for_at_its_last_url_and_its_claim_before_any_guess() {
         assert_eq!(directory.urls_of_caller(2, failed), [last, claim, guess]);
     }
 }
+
+#[test]
+fn on_a_shared_machine_the_former_url_outlasts_the_restart_of_a_peer_that_calls_there() {
+    let directory = directory();
+    let is_needed = directory.set_former_url(FORMER.to_owned(), true);
+    directory.note_stream_from(2, Some(FORMER.to_owned()), false);
+    directory.set_link(2, None);
+    assert!(*is_needed.borrow());
+}
+
+#[test]
+fn a_joining_member_keeps_its_former_url_for_peers_that_it_learns_of_later() {
+    let directory = directory();
+    let list = Members::clone(&directory.applied());
+    directory.set(Arc::default());
+    let is_needed = directory.set_former_url(FORMER.to_owned(), false);
+    directory.learn_from_peer(list);
+    directory.set_link(2, Some("http://h:2"));
+    assert!(*is_needed.borrow());
+}
+
+#[test]
+fn the_next_start_keeps_the_former_url_until_every_peer_has_followed() {
+    let directory = directory();
+    let listed = "http://h:1";
+    let former_at = |own: &str| directory.known_urls().former_url(|url| url != own);
+    directory.set_former_url(FORMER.to_owned(), false);
+    directory.note_stream_from(2, Some(listed.to_owned()), false);
+    assert_eq!(former_at(listed).as_deref(), Some(FORMER));
+    assert_eq!(former_at("http://next:1").as_deref(), Some(listed));
+    directory.note_stream_from(3, Some(listed.to_owned()), false);
+    assert_eq!(former_at(listed), None);
+}

@@ -207,7 +207,7 @@ async fn a_url_that_only_the_member_itself_can_reach_costs_nothing_and_can_be_ta
 }
 
 #[tokio::test]
-async fn the_former_port_is_opened_for_a_peer_that_needs_it_and_closed_when_that_stops() {
+async fn the_former_port_is_opened_for_a_peer_that_needs_it_and_closed_when_that_has_followed() {
     let mut cluster = Cluster::start(2).await;
     let former_port = cluster.node(2).peer_port;
     cluster.node_mut(2).set_prelude("mkdir -p hidden && cd hidden");
@@ -219,11 +219,36 @@ async fn the_former_port_is_opened_for_a_peer_that_needs_it_and_closed_when_that
     drop(occupied);
     cluster.node_mut(2).wait_ready().await;
 
-    // Member 1 may be stopped to be started on that port.
     cluster.node_mut(1).stop().await;
-    until_closed(former_port).await;
+    cluster.node_mut(1).set_prelude("cd hidden");
     cluster.node_mut(1).start().await;
+    until_closed(former_port).await;
     assert_all_write(&cluster).await;
+}
+
+#[tokio::test]
+async fn members_of_one_machine_move_to_unreachable_urls_one_by_one() {
+    let mut cluster = Cluster::start(2).await;
+    for id in 1..=2 {
+        cluster.node_mut(id).set_prelude(&format!("mkdir -p hidden-{id} && cd hidden-{id}"));
+        list_at(&cluster, id, &format!("unix://peers-{id}")).await;
+        cluster.node_mut(id).stop().await;
+        cluster.node_mut(id).start().await;
+        assert_all_write(&cluster).await;
+    }
+}
+
+#[tokio::test]
+async fn a_silent_peer_does_not_keep_a_member_from_learning_its_new_url() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.lead(1).await;
+    cluster.node_mut(2).stop().await;
+    let port = free_port();
+    let body = format!("{{\"peer_url\":\"http://127.0.0.1:{port}\"}}");
+    cluster.http(1).expect(204, Method::PUT, "/-/members/2", &body).await;
+    cluster.node_mut(3).pause();
+    cluster.node_mut(2).start().await;
+    assert!(connects("127.0.0.1", port));
 }
 
 #[tokio::test]
