@@ -256,10 +256,12 @@ async fn a_copy_does_not_take_the_older_list_of_a_peer_for_a_move() {
     mover.terminate().await;
     drop(witness);
 
-    let _lagging = site.start(1, &[]);
+    let lagging = site.start(1, &[]);
     site.logged(1, "listening for members").await;
     let _copy = start_at(&site, 0, &new_url());
     // A member surveys its peers before it opens its first stream.
     site.logged(0, "established TCP streaming connection").await;
+    // It calls the third member too, and could be the first to do so.
+    drop(lagging);
     assert_eq!(announced_to(&site, 2).await, [moved]);
 }
