@@ -64,8 +64,12 @@ pub(super) fn find_member(config: &mut Config) -> Result<(), Fatal> {
     }
     if !dir.has_etcd_member() {
         // A member that joins founds nothing, so nobody can take it for that etcd's successor.
-        if !config.join && dir.has_etcd_data() && !dir.has_own_data() {
-            return Err(etcd_dir_refusal(&config.data_dir));
+        if !config.join {
+            dir.check_visible()?;
+            nested.check_visible()?;
+            if dir.has_etcd_data() && !dir.has_own_data() {
+                return Err(etcd_dir_refusal(&config.data_dir));
+            }
         }
         return [numbered, dir.data()].iter().try_for_each(|target| check_not_restoring(target));
     }

@@ -25,6 +25,7 @@ mod tests;
 
 use std::{
     fs::{self, File},
+    io::{self, ErrorKind},
     path::{Path, PathBuf},
 };
 
@@ -43,7 +44,7 @@ use crate::{
     raftlog::{FOUNDING_POSITION, Recovered},
     storage::{
         own_files::{self, RAFT, SNAP, holds_member},
-        rocks::{Budget, Kind, RocksEngine},
+        rocks::{Budget, Kind, RocksEngine, probe},
     },
 };
 
@@ -118,8 +119,7 @@ impl MemberDir {
             // Somebody's copy of a member may have a date as its name.
             let dir = self.root.join(id.to_string());
             let own = Marker::ASSIGNED_ID.read_id(&dir).ok().flatten().unwrap_or(*id);
-            let is_copy = matches!(stored_member_id(&dir), Ok(Some(stored)) if stored != own);
-            holds_member(&dir) && !is_copy
+            holds_member(&dir) && owner(&dir).is_none_or(|owner| owner == own)
         });
         ids
     }
@@ -127,6 +127,29 @@ impl MemberDir {
     /// Returns whether there are data of metastore, in any layout.
     pub fn has_own_data(&self) -> bool {
         self.has_arrived() || holds_member(&self.root) || !self.numbered().is_empty()
+    }
+
+    /// Checks that this user can see the data of a member with etcd's command line, or of an etcd. The
+    /// other methods take a place that cannot be read for an empty one, so a founding needs this first.
+    ///
+    /// # Errors
+    /// When such a place exists and cannot be read, as after a restore or a start with sudo.
+    pub(crate) fn check_visible(&self) -> Result<(), Fatal> {
+        let member = self.member();
+        let below = [self.data(), member.join("snap"), member.join("wal")];
+        [member].iter().chain(&below).try_for_each(|place| check_readable(place))?;
+        check_log_readable(&self.root)
+    }
+
+    /// Like [`check_visible`](Self::check_visible), for every `{data-dir}/{id}`.
+    ///
+    /// # Errors
+    /// When one exists and cannot be read.
+    pub(crate) fn check_numbered_visible(&self) -> Result<(), Fatal> {
+        let entries = fs::read_dir(&self.root).into_iter().flatten().flatten();
+        let paths = entries.map(|entry| entry.path());
+        let mut dirs = paths.filter(|path| id_in_name(path).is_some() && !path.is_file());
+        dirs.try_for_each(|dir| check_readable(&dir).and_then(|()| check_log_readable(&dir)))
     }
 
     /// Returns whether `member` holds files of a real etcd.
@@ -184,7 +207,7 @@ impl MemberDir {
     /// Returns whether a member with etcd's command line has left data here. `{data-dir}/{id}` of
     /// metastore's own command line, named by mistake, does not count.
     pub fn has_etcd_member(&self) -> bool {
-        let name = self.root.file_name().and_then(|name| name.to_str()?.parse::<u64>().ok());
+        let name = id_in_name(&self.root);
         let id = stored_member_id(&self.root).ok().flatten();
         self.has_arrived() || (id.is_some() && id != name && holds_member(&self.root))
     }
@@ -230,6 +253,7 @@ impl MemberDir {
             steps.push(Step::CreateFile(source.join(URL_FROM_FLAGS)));
             source
         } else if is_flat {
+            self.check_not_numbered()?;
             steps.push(Step::CreateDir(self.moving()));
             steps.extend(self.delete_snapshots()?);
             for path in self.flat_files()? {
@@ -242,6 +266,19 @@ impl MemberDir {
         };
         steps.extend(Step::moves(source, self.data()));
         Ok(steps)
+    }
+
+    /// Refuses a `{data-dir}/{id}` in place of its parent, unless it was started as etcd before. Its id
+    /// follows from no flags, and after a move a start with the parent would not find it.
+    fn check_not_numbered(&self) -> Result<(), Fatal> {
+        let Some(id) = id_in_name(&self.root) else { return Ok(()) };
+        let is_known = self.has_arrived() || Marker::MEMBER_ID.path(&self.root).exists();
+        if is_known || owner(&self.root) != Some(id) {
+            return Ok(());
+        }
+        let root = self.root.display();
+        let what = format!("--data-dir {root} is the directory of a single member, not its parent");
+        Err(Fatal::new(what, format!("name the directory that contains `{id}`")))
     }
 
     /// Returns the member's files in the `--data-dir` itself. Of the state directories only the one
@@ -370,9 +407,39 @@ impl MemberDir {
         steps.iter().try_for_each(Step::run)
     }
 
-    fn unreadable(&self, cause: std::io::Error) -> Fatal {
+    fn unreadable(&self, cause: io::Error) -> Fatal {
         Fatal::storage(format!("read {}", self.root.display()), cause)
     }
+}
+
+fn id_in_name(dir: &Path) -> Option<u64> {
+    dir.file_name()?.to_str()?.parse().ok()
+}
+
+/// Returns the id of the member whose data lie directly in a directory, if they tell it.
+fn owner(dir: &Path) -> Option<u64> {
+    stored_member_id(dir).ok().flatten().or_else(|| probe::member_id(&dir.join(RAFT)))
+}
+
+fn check_log_readable(dir: &Path) -> Result<(), Fatal> {
+    let raft = dir.join(RAFT);
+    check_readable(&raft).and_then(|()| check_readable(&raft.join("CURRENT")))
+}
+
+/// Refuses a directory or a file that exists and cannot be opened, and a link that leads nowhere, as
+/// one to a disk that is not mounted does.
+fn check_readable(place: &Path) -> Result<(), Fatal> {
+    // Opening a pipe would block.
+    if !(place.is_dir() || place.is_file() || (place.is_symlink() && !place.exists())) {
+        return Ok(());
+    }
+    File::open(place).map(drop).map_err(|cause| {
+        Fatal::new(
+            format!("{} may hold the data of a member, and cannot be read: {cause}", place.display()),
+            "give it to this user with chown -R, or mount its disk; for an empty store, name another \
+             --data-dir",
+        )
+    })
 }
 
 fn is_filled(dir: &Path) -> bool {
@@ -385,7 +452,7 @@ pub(super) fn lock_database(dir: &Path) -> Result<Option<File>, Fatal> {
     let path = dir.join(RAFT).join("LOCK");
     let file = match File::options().write(true).open(&path) {
         Ok(file) => file,
-        Err(cause) if cause.kind() == std::io::ErrorKind::NotFound => return Ok(None),
+        Err(cause) if cause.kind() == ErrorKind::NotFound => return Ok(None),
         Err(cause) => return Err(Fatal::storage(format!("open {}", path.display()), cause)),
     };
     fcntl_lock(&file, FlockOperation::NonBlockingLockExclusive).map_err(|_| in_use(dir))?;

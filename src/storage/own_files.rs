@@ -8,9 +8,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use rocksdb::{DB, Options};
-
-use super::RAFT_FAMILIES;
+use super::{RAFT_FAMILIES, rocks::probe};
 
 /// Directory of the raft database.
 pub const RAFT: &str = "raft";
@@ -35,17 +33,21 @@ const FILES: [&str; 13] = [
     "watermark.next",
 ];
 
-/// Returns whether a member has stored data directly in this directory. A member that has lost its
-/// raft database counts too, so that its start fails and founds no empty cluster.
+/// Returns whether a member has stored data directly in this directory. A member whose raft database
+/// is lost or damaged counts too, so that its start fails and founds no empty cluster.
 pub fn holds_member(dir: &Path) -> bool {
     let has_marker = ["member-id", "watermark-log"].iter().any(|name| dir.join(name).is_file());
-    holds_log(dir) || (has_marker && states(dir).is_ok_and(|states| !states.is_empty()))
+    // A restored member has no marker before its first start.
+    let raft = dir.join(RAFT);
+    let has_damaged_log = || is_part_of_database(&raft) && probe::family_names(&raft).is_err();
+    let has_state = || states(dir).is_ok_and(|states| !states.is_empty());
+    holds_log(dir) || ((has_marker || has_damaged_log()) && has_state())
 }
 
 /// Returns whether a member's raft database lies directly in this directory.
 pub fn holds_log(dir: &Path) -> bool {
-    // Only reads the manifest. Other programs have a RocksDB database named `raft`, too.
-    let families = DB::list_cf(&Options::default(), dir.join(RAFT)).unwrap_or_default();
+    // Other programs have a RocksDB database named `raft`, too.
+    let families = probe::family_names(&dir.join(RAFT)).unwrap_or_default();
     RAFT_FAMILIES.iter().all(|own| families.iter().any(|name| name == own.name()))
 }
 

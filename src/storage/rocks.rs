@@ -16,6 +16,7 @@ mod log_files;
 mod lookup_pool;
 mod merging;
 mod options;
+pub(crate) mod probe;
 mod read_counter;
 mod rows;
 mod small_files;

@@ -58,6 +58,10 @@ pub(super) fn identify(given: &mut Given, config: &mut Config) -> Result<(), Fat
         None if assigned.is_some() => {}
         None => own.founders = first_start(given, config)?,
     }
+    if own.founders.is_some() {
+        dir.check_visible()?;
+        dir.check_numbered_visible()?;
+    }
     // Only now, because installers take `member` as the sign that a member has found its cluster.
     dir.keep_etcd_out()?;
     config.advertise_client_url = own.client_urls.first().cloned().unwrap_or_default();

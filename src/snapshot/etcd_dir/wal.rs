@@ -131,7 +131,8 @@ impl Wal {
     pub fn read(dir: &Path) -> io::Result<Self> {
         let paths = fs::read_dir(dir)?.map(|entry| entry.map(|entry| entry.path()));
         let mut paths = paths.collect::<io::Result<Vec<_>>>()?;
-        paths.retain(|path| path.extension().is_some_and(|extension| extension == "wal"));
+        // A restore that was unpacked over a member lies beside its stand-in, which is a directory.
+        paths.retain(|path| path.extension() == Some("wal".as_ref()) && !path.is_dir());
         paths.sort_unstable();
         let mut wal = Self::default();
         for path in paths {

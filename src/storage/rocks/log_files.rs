@@ -66,6 +66,11 @@ pub(super) fn prepare(dir: &Path) -> Result<(), Fatal> {
     Ok(())
 }
 
+/// Returns whether RocksDB can safely read the log files in a directory without [`prepare`].
+pub(super) fn are_readable(dir: &Path) -> bool {
+    check_manifest(dir).is_ok() && logs(dir).all(|(number, path)| check(&path, number) == Ok(None))
+}
+
 /// Checks that RocksDB gets to the end of the manifest in a directory.
 ///
 /// # Errors

@@ -67,11 +67,32 @@ fn flatten(site: &Site) {
 
 /// Starts `m0` with metastore's own command line.
 fn start_as_metastore(site: &Site, more: &[&str]) -> Running {
+    site.place.start("log-0", own_command(site, more))
+}
+
+fn own_command(site: &Site, more: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_metastore"));
     let url = site.client_url(0);
     command.args(["--port", url.rsplit(':').next().expect("a port")]).args(more);
     command.current_dir(site.place.path(""));
-    site.place.start("log-0", command)
+    command
+}
+
+/// Starts `m0` so that the permissions of files bind it, also if the tests run as root.
+fn start_unprivileged(site: &Site, command: Command) -> Running {
+    if !rustix::process::geteuid().is_root() {
+        return site.place.start("log-0", command);
+    }
+    let mut limited = Command::new("setpriv");
+    limited.args(["--inh-caps=-all", "--bounding-set=-dac_override,-dac_read_search"]);
+    limited.arg(command.get_program()).args(command.get_args()).current_dir(site.place.path(""));
+    site.place.start("log-0", limited)
+}
+
+/// Restores the snapshot `old` to `m0.etcd/1`.
+async fn restore_numbered(site: &Site) {
+    save_two(site).await;
+    site.snapshot("restore old --data-dir m0.etcd").expect("restore");
 }
 
 #[tokio::test]
@@ -309,4 +330,108 @@ async fn stored_directories_of_both_layouts_open_and_keep_their_markers() {
         assert_eq!(site.endpoint(0).get("key").await.as_deref(), Some("value"), "{fixture}");
         assert_eq!(site.members(0).await[0]["ID"], 0xbdae_9bbc_11dd_390d_u64.to_string());
     }
+}
+
+#[tokio::test]
+async fn no_cluster_is_founded_beside_data_that_cannot_be_read() {
+    let site = Site::new();
+    let as_etcd = || site.place.etcd(&site.flags(0));
+    let as_metastore = || own_command(&site, &["--data-dir=m0.etcd"]);
+    let refuses = async |name: &str, command: Command| {
+        let root = site.place.path("m0.etcd");
+        let before = names(&root);
+        let set_mode = |mode| fs::set_permissions(root.join(name), Permissions::from_mode(mode));
+        set_mode(0).expect("close it");
+        let cause = format!("m0.etcd/{name} may hold the data of a member");
+        site.ends(0, start_unprivileged(&site, command), 1, &cause).await;
+        set_mode(0o700).expect("open it");
+        assert_eq!(names(&root), before);
+    };
+    restore_numbered(&site).await;
+    refuses("1", as_etcd()).await;
+    site.serve(0, &[]).await.terminate().await;
+    refuses("member", as_metastore()).await;
+    refuses("member/metastore", as_metastore()).await;
+    flatten(&site);
+    site.tool("chmod", "0 m0.etcd/state-1").expect("close it");
+    refuses("raft", as_etcd()).await;
+    refuses("raft", as_metastore()).await;
+    site.tool("chmod", "700 m0.etcd/state-1").expect("open it");
+    let _member = site.serve(0, &[]).await;
+    assert_eq!(site.endpoint(0).get("key").await.as_deref(), Some("old"));
+}
+
+#[tokio::test]
+async fn no_cluster_is_founded_beside_a_link_to_a_disk_that_is_not_mounted() {
+    let site = Site::new();
+    fs::create_dir(site.place.path("m0.etcd")).expect("the data directory");
+    symlink("../disk/member", site.place.path("m0.etcd/member")).expect("a link");
+    site.refuses(0, &[], "mount its disk").await;
+    site.ends(0, start_as_metastore(&site, &["--data-dir=m0.etcd"]), 1, "mount its disk").await;
+}
+
+#[tokio::test]
+async fn a_damaged_manifest_ends_the_start_that_would_move_it() {
+    /// Offset of a record's type, after its checksum and its length.
+    const TYPE: usize = 6;
+    let site = Site::new();
+    restore_numbered(&site).await;
+    let raft = site.place.path("m0.etcd/1/raft");
+    let manifest = raft.join(fs::read_to_string(raft.join("CURRENT")).expect("its name").trim());
+    let mut bytes = fs::read(&manifest).expect("read the manifest");
+    let second_record = TYPE + 1 + usize::from(u16::from_le_bytes([bytes[4], bytes[5]]));
+    bytes[second_record + TYPE] ^= 4;
+    fs::write(manifest, bytes).expect("damage it");
+    site.refuses(0, &[], "has an invalid type").await;
+    flatten(&site);
+    site.refuses(0, &[], "has an invalid type").await;
+}
+
+#[tokio::test]
+async fn a_numbered_directory_moves_only_if_it_is_the_members_own_and_its_parent_is_named() {
+    let site = Site::new();
+    restore_numbered(&site).await;
+    site.tool("cp", "-a m0.etcd/1 m0.etcd/20260131").expect("copy the data");
+    let copy = || site.tool("ls", "-lR --full-time m0.etcd/20260131").expect("list the copy");
+    let before = copy();
+    site.refuses(0, &["--data-dir=m0.etcd/1"], "name the directory that contains `1`").await;
+    for expected in [Some("old"), None] {
+        let member = site.serve(0, &[]).await;
+        assert_eq!(site.endpoint(0).get("key").await.as_deref(), expected);
+        member.terminate().await;
+        assert_eq!(copy(), before);
+        fs::remove_dir_all(site.place.path("m0.etcd/member")).expect("wipe the member");
+    }
+}
+
+#[tokio::test]
+async fn a_restore_that_is_unpacked_over_a_member_is_called_a_restore() {
+    let Some(tool) = installed(&["etcdutl", "etcdctl"]) else { return };
+    let site = Site::new();
+    save_two(&site).await;
+    drop(site.serve(0, &[]).await);
+    site.tool(tool, "snapshot restore old --data-dir restored").expect("restore");
+    site.tool("tar", "-C restored -cf member.tar member").expect("pack it");
+    site.tool("tar", "-C m0.etcd -xf member.tar").expect("unpack it");
+    site.refuses(0, &[], "holds data of metastore, and restored data").await;
+}
+
+/// These markers are newer than the earlier layout.
+#[tokio::test]
+async fn the_stored_markers_of_the_present_layout_are_read() {
+    let site = Site::new();
+    copy_fixture(&site, "etcd-member-dir");
+    let data = site.place.path("m0.etcd/member/metastore");
+    let markers = Path::new("tests/fixtures/raft-1.state-8.protocol-10/etcd-markers");
+    for name in names(markers) {
+        fs::copy(markers.join(&name), data.join(&name)).expect("copy a marker");
+    }
+    let superseded = site.start(0, &[]);
+    site.logged(0, "that another member has made with --force-new-cluster").await;
+    drop(superseded);
+    let _member = site.serve(0, &[FORCE]).await;
+    assert_eq!(site.endpoint(0).get("key").await.as_deref(), Some("value"));
+    let read = |name| fs::read_to_string(data.join(name)).expect("read a marker");
+    assert!(read("contacts").starts_with("9=unix://contact\n"), "{}", read("contacts"));
+    assert!(!data.join("superseded").exists());
 }
