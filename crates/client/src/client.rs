@@ -188,7 +188,7 @@ impl Client {
         Box::pin(self.retry(mode, send)).await
     }
 
-    /// Gets a page of metastore's HTTP API from the member that answered last. Returns `None`
+    /// Gets a page of metastore's HTTP API from the member that is being asked. Returns `None`
     /// after any failure, because every caller can fall back to gRPC.
     pub async fn page(&mut self, path: &str) -> Option<http::Response<Body>> {
         let mut request = http::Request::get(path);
@@ -196,7 +196,8 @@ impl Client {
             request = request.header("authorization", format!("Bearer {}", token.to_str().ok()?));
         }
         // etcd may close the connection on such a request, so only a success keeps it.
-        let channel = self.channel.take()?;
+        let channel = timeout(self.timeout, self.connect()).await.ok()?.ok()?;
+        self.disconnect();
         let asking = channel.clone().oneshot(request.body(Body::empty()).ok()?);
         let answer = timeout(self.timeout, asking).await.ok()?.ok()?;
         let is_json = answer.headers().get("content-type")?.to_str().ok()?.contains("json");

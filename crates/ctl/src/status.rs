@@ -31,6 +31,9 @@ const EXPIRY_WARNING_SECONDS: i64 = 30 * DAY_SECONDS;
 /// Maximum time for a single member to report its state.
 pub const PROBE: Duration = Duration::from_secs(3);
 
+/// Maximum time for a member to say why it waits. The time of the command may be over by then.
+const CAUSE_TIMEOUT: Duration = Duration::from_secs(1);
+
 #[derive(Debug, Clone, clap::Args)]
 pub struct Status {
     /// Keep showing it: as a live screen on a terminal, else as a line every second.
@@ -126,11 +129,29 @@ async fn status(client: &mut Client, out: &mut Output) -> Result<()> {
 
 /// Returns the state of each member.
 pub async fn rows(client: &mut Client) -> Result<Vec<Value>> {
-    let members = members::list(client, Mode::Local).await?;
+    let members = match members::list(client, Mode::Local).await {
+        Err(error) if error.says("no leader") || error.says("did not answer") => {
+            return Err(waiting(client).await.unwrap_or(error));
+        }
+        listed => listed?,
+    };
     match reported(client, &members).await {
         Some(rows) => Ok(rows),
         None => collected(client, &members).await,
     }
+}
+
+/// Returns why the asked member waits. One that belongs to no cluster yet says so only over HTTP.
+async fn waiting(client: &mut Client) -> Option<Error> {
+    let status = timeout(CAUSE_TIMEOUT, json_page(client, "/-/status")).await.ok()??;
+    let what = format!("{} has no leader", client.endpoint());
+    Some(Error::failed(what, status["doubt"].as_str()?))
+}
+
+async fn json_page(client: &mut Client, path: &str) -> Option<Value> {
+    let body = client.page(path).await?.into_body().collect();
+    let body = timeout(client.timeout, body).await.ok()?.ok()?.to_bytes();
+    serde_json::from_slice(&body).ok()
 }
 
 pub fn is_up(row: &Value) -> bool {
@@ -158,9 +179,7 @@ pub fn absence(row: &Value) -> Option<String> {
 
 /// Returns the rows from `GET /-/cluster`, which etcd lacks.
 async fn reported(client: &mut Client, members: &[Member]) -> Option<Vec<Value>> {
-    let body = client.page("/-/cluster").await?.into_body().collect();
-    let body = timeout(client.timeout, body).await.ok()?.ok()?.to_bytes();
-    let cluster: Value = serde_json::from_slice(&body).ok()?;
+    let cluster = json_page(client, "/-/cluster").await?;
     let row = |member: &Value| {
         let id = member["id"].as_u64().or_else(|| member["id"].as_str()?.parse().ok())?;
         let name = members.iter().find(|known| known.id == id).map(|known| &known.name);
