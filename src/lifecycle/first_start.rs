@@ -64,11 +64,16 @@ impl Lifecycle {
             return;
         }
         let needs_all = self.is_homeless() && !mutant!(FoundWithoutAll);
-        if !running.clone().any(fits)
-            && let Some(absent) = absent_founders(&own, survey, needs_all)
-        {
-            return effects
-                .push(Effect::Warn(format!("the cluster is forming: waiting for {absent}")));
+        if !running.clone().any(fits) {
+            if let Some(absent) = absent_founders(&own, survey, needs_all) {
+                let why = format!("the cluster is forming: waiting for {absent}");
+                return effects.push(Effect::Warn(why));
+            }
+            // The flags of wiped founders lack the members that were added later, so only a call
+            // shows those. A sole founder does not wait, because tests and tools start so many.
+            if self.awaits_callers && self.replicated.is_none() && founders.members.len() > 1 {
+                return;
+            }
         }
         if self.replicated.is_none() {
             self.store_lineage(founders, effects);

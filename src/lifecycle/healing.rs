@@ -22,8 +22,6 @@ pub struct Applicant {
     pub name: String,
     /// Its peer URLs, as in its flags.
     pub peer_urls: Vec<String>,
-    /// Number of surveys before it may found a cluster. Members that its flags lack call meanwhile.
-    pub surveys_before_founding: u32,
     /// Damage to its data, which are then not opened.
     pub damage: Option<Damage>,
 }
@@ -142,8 +140,7 @@ impl Lifecycle {
             effects.push(Effect::Warn(advice::damaged_alone(damage)));
             return false;
         }
-        let wait = self.options.applicant.as_ref().map_or(0, |it| it.surveys_before_founding);
-        self.options.plan == Plan::Join || self.surveys > wait
+        self.options.plan == Plan::Join || !self.awaits_callers
     }
 
     /// Asks for a new place if this member's data are unfit, and its side works without it. Says how

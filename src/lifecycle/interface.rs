@@ -106,6 +106,8 @@ pub enum Event {
     AdmissionAnswered(Result<Admission, String>),
     /// A member with this cluster id has called from this URL.
     Called(u64, String),
+    /// This member has listened for so long that running members which miss it should have called.
+    CallersAwaited,
     /// This peer has refused a stream, because it knows that this member has had this state.
     Outdated(u64, DurableState),
     /// This member has applied its own removal.

@@ -87,6 +87,8 @@ pub struct Lifecycle {
     misses: u32,
     /// URLs of callers that the next survey includes.
     callers: BTreeSet<String>,
+    /// Whether [`Event::CallersAwaited`] is still to come.
+    awaits_callers: bool,
     /// Reason why this member takes no part for the rest of this start. Its cause need not stay in
     /// sight: the only witness of a lost disk may be down for a moment.
     withdrawal: Option<String>,
@@ -129,6 +131,7 @@ impl Lifecycle {
             surveys: 0,
             misses: 0,
             callers: BTreeSet::new(),
+            awaits_callers: true,
             withdrawal: None,
             rivalry: None,
             refusals: PeerStates::default(),
@@ -167,6 +170,7 @@ impl Lifecycle {
                     self.callers.insert(url);
                 }
             }
+            Event::CallersAwaited => self.awaits_callers = false,
             // The peer may be a rival, whose memory does not count. The next survey shows that.
             Event::Outdated(peer, known) => _ = self.refusals.learn(peer, &known),
             Event::Removed => self.leave(effects),

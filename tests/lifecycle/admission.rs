@@ -27,13 +27,10 @@ const HEALING_ROUNDS: usize = 6;
 impl World {
     /// Gives every machine `--auto-replace`.
     pub fn with_healing(mut self) -> Self {
+        self.caller_wait = 2;
         for (at, machine) in self.machines.iter_mut().enumerate() {
-            machine.flags.applicant = Some(Applicant {
-                name: String::new(),
-                peer_urls: vec![url(at)],
-                surveys_before_founding: 2,
-                damage: None,
-            });
+            machine.flags.applicant =
+                Some(Applicant { name: String::new(), peer_urls: vec![url(at)], damage: None });
         }
         self
     }

@@ -193,6 +193,20 @@ fn a_late_founder_between_two_sides_follows_the_one_that_is_left() {
 }
 
 #[test]
+fn wiped_founders_found_nothing_if_an_added_member_calls_in_time() {
+    for (wiped, caller_wait) in [(2, 0), (2, 2), (3, 0), (3, 2)] {
+        let mut world = grown(empty((5, 3, false)));
+        world.caller_wait = caller_wait;
+        (0..3).for_each(|at| assert!(world.act(Action::Stop, at)));
+        (0..wiped).for_each(|at| assert!(world.act(Action::Wipe, at)));
+        world.settle();
+        let has_founded = (0..wiped).any(|at| world.data(at).is_some());
+        assert_eq!(has_founded, caller_wait == 0, "{wiped} wiped founders");
+        check(&world);
+    }
+}
+
+#[test]
 fn the_rules_hold_on_random_walks() {
     walks::walk_all(&SHAPES, empty);
 }

@@ -152,6 +152,8 @@ pub struct Process {
     pub admissions: Admissions,
     /// Its last warning.
     pub warning: String,
+    /// Number of its surveys so far.
+    surveys: u32,
 }
 
 #[derive(Debug, Clone)]
@@ -210,6 +212,8 @@ pub struct World {
     pub identities: BTreeSet<(u64, u64, u64)>,
     /// Value of `--auto-replace-limit`.
     pub replacement_limit: usize,
+    /// Number of surveys for which a process awaits callers. With 0, every caller may be too late.
+    pub caller_wait: u32,
     pub now: Duration,
     serial: u64,
 }
@@ -264,6 +268,7 @@ impl World {
             has_copy_gone_on: false,
             identities: BTreeSet::new(),
             replacement_limit: usize::MAX,
+            caller_wait: 0,
             now: Duration::ZERO,
             serial: 100,
         }
@@ -329,6 +334,7 @@ impl World {
             has_leader: false,
             admissions: Admissions::new(self.replacement_limit),
             warning: String::new(),
+            surveys: 0,
         });
         self.deliver(at, Event::Started);
         self.survey(at);
@@ -338,6 +344,10 @@ impl World {
     pub fn survey(&mut self, at: usize) {
         let Some(process) = &self.machines[at].process else { return };
         let caller = self.data(at).filter(|_| process.runs).map(|data| data.identity.cluster_id);
+        if process.surveys == self.caller_wait {
+            self.deliver(at, Event::CallersAwaited);
+        }
+        self.process_mut(at).surveys += 1;
         let mut survey = Survey::default();
         loop {
             let urls = self.lifecycle(at).to_ask(&survey);

@@ -20,10 +20,6 @@ use crate::{
     transport::Dismissal,
 };
 
-/// Number of surveys before a member that heals itself founds a cluster: a second and a half. A
-/// member that has lost a peer calls it twice a second.
-const SURVEYS_BEFORE_FOUNDING: u32 = 15;
-
 /// Driver of this member's [`Lifecycle`].
 pub(in crate::node) struct Driver {
     // A lock because peers ask while the surveys go on. Held during the rare disk writes, so that
@@ -58,7 +54,6 @@ impl Driver {
         let applicant = config.healing.clone().map(|healing| Applicant {
             name: own.map(|own| own.name.clone()).unwrap_or_default(),
             peer_urls: healing.peer_urls,
-            surveys_before_founding: SURVEYS_BEFORE_FOUNDING,
             damage: healing.damage.map(|what| Damage { what, lineage: stored.lineage.clone() }),
         });
         let options = Options {

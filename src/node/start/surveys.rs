@@ -8,7 +8,7 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
     config::is_https,
@@ -26,6 +26,10 @@ const FORMING_PAUSE: Duration = Duration::from_millis(100);
 /// member that missed a peer at its start asks again before it votes.
 const RUNNING_PAUSE: Duration = Duration::from_millis(500);
 
+/// Time for which a founder without data awaits callers. A member that misses a peer tries to open a
+/// stream to it at least once a second.
+const CALLER_WAIT: Duration = Duration::from_millis(1500);
+
 /// Maximum time for an answer to the first survey of a member with data. When all members start at
 /// once, the cluster must not wait for itself.
 pub const FIRST_TIMEOUT: Duration = Duration::from_secs(1);
@@ -41,8 +45,12 @@ pub(in crate::node) struct Surveyor {
 impl Surveyor {
     /// Surveys the others whenever that may change something.
     pub async fn keep_surveying(&self) -> Result<(), Fatal> {
+        let listens_since = Instant::now();
         loop {
             let Ok(running) = self.parts.handle.joined() else {
+                if listens_since.elapsed() >= CALLER_WAIT {
+                    self.parts.lifecycle.handle(Event::CallersAwaited)?;
+                }
                 self.survey(TIMEOUT).await?;
                 sleep(FORMING_PAUSE).await;
                 continue;

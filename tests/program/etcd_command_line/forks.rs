@@ -129,10 +129,36 @@ async fn wiped_founders_wait_while_the_last_member_with_data_runs() {
     drop(wiped);
     wipe(&site, 1);
     let _empty = site.start(1, &[&site.cluster(3)]);
-    site.logged(1, "belongs to an earlier founding, which has no quorum").await;
+    let cause = "belongs to an earlier founding, which has no quorum";
+    site.logged(1, cause).await;
+    let line = format!("status --endpoints {}", site.client_url(1));
+    let status = site.tool(env!("CARGO_BIN_EXE_metastore"), &line).expect_err("it waits");
+    assert!(status.contains(cause), "{status}");
     let _late = site.start(2, &[&site.cluster(3)]);
     serves(&site, 2, "value").await;
     site.logged(1, "add it again under a new id").await;
+}
+
+#[tokio::test]
+async fn wiped_founders_wait_for_a_member_that_their_flags_lack() {
+    let site = Site::new();
+    let start = |member| site.start(member, &[&site.cluster(3), LENIENT]);
+    let founders = [0, 1, 2].map(start);
+    for member in 0..3 {
+        site.ready(member).await;
+    }
+    site.endpoint(0).put("key", "old").await;
+    let _added = grow(&site, 3).await;
+    drop(founders);
+    (0..2).for_each(|member| wipe(&site, member));
+    // One by one, so that no deadline decides. The model has founders that start at once.
+    let mut wiped = Vec::new();
+    for member in 0..2 {
+        wiped.push(start(member));
+        site.logged(member, "belongs to an earlier founding, which has no quorum").await;
+        assert_eq!(site.endpoint(member).readyz().await, Some(503));
+    }
+    assert_eq!(stale_value(&site, 3).await, "old");
 }
 
 #[tokio::test]
