@@ -57,8 +57,8 @@ impl Directory {
     /// Decides whether a peer may need the former URL: one that has not called at another.
     ///
     /// A peer that is missing may wait for this member at the former URL, as this member waits for it.
-    /// But if members share a machine, or another is listed at that URL now, a missing peer may as well
-    /// be about to start on that port. Then it counts only if it was calling there.
+    /// But it may as well be about to start on that port: if another member is listed there now, or if
+    /// members share a machine and the peer was not calling there.
     pub(super) fn review_former_url(&self, sources: &mut Sources) {
         let Some(former) = sources.former.clone() else { return };
         let own = self.shared.identity.member_id;
@@ -67,11 +67,12 @@ impl Directory {
         let calls_at = |peer: &Member| sources.addresses.get(&peer.id)?.calls_at.as_ref();
         let is_behind = |peer: &&Member| calls_at(peer).is_none_or(|url| *url == former.url);
         let behind = Vec::from_iter(peers.iter().filter(is_behind));
-        let is_contested =
-            former.shares_machine || peers.iter().any(|peer| has_url(peer, &former.url));
-        let counts =
-            |peer: &&Member| !is_contested || calls_at(peer).is_some() || !self.is_missing(peer.id);
-        self.shared.needs_former_url.send_replace(behind.iter().any(counts));
+        let is_given_away = peers.iter().any(|peer| has_url(peer, &former.url));
+        let may_wait_there = |peer| !former.shares_machine || calls_at(peer).is_some();
+        let is_needed = behind
+            .iter()
+            .any(|peer| !self.is_missing(peer.id) || (!is_given_away && may_wait_there(peer)));
+        self.shared.needs_former_url.send_replace(is_needed);
         // The move is complete, unless this member is joining and may not know its peers yet. A member
         // that is added later has never known the former URL.
         if behind.is_empty() && !sources.applied.members.is_empty() {

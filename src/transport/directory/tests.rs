@@ -267,6 +267,8 @@ fn on_a_shared_machine_the_former_url_outlasts_the_restart_of_a_peer_that_calls_
     directory.note_stream_from(2, Some(FORMER.to_owned()), false);
     directory.set_link(2, None);
     assert!(*is_needed.borrow());
+    list_at(&directory, FORMER);
+    assert!(!*is_needed.borrow(), "the peer is to start there");
 }
 
 #[test]
