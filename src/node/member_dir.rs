@@ -30,7 +30,7 @@ use std::{
 };
 
 use rustix::{
-    fs::{FlockOperation, fcntl_lock, flock},
+    fs::{Access, FlockOperation, access, fcntl_lock, flock},
     io::Errno,
 };
 
@@ -118,10 +118,16 @@ impl MemberDir {
         ids.retain(|id| {
             // Somebody's copy of a member may have a date as its name.
             let dir = self.root.join(id.to_string());
-            let own = Marker::ASSIGNED_ID.read_id(&dir).ok().flatten().unwrap_or(*id);
-            holds_member(&dir) && owner(&dir).is_none_or(|owner| owner == own)
+            holds_member(&dir) && belongs_to(&dir, *id) != Some(false)
         });
         ids
+    }
+
+    /// Returns the directories with a number as their name and the data of another member.
+    pub(crate) fn copies(&self) -> Vec<PathBuf> {
+        let own = self.numbered();
+        let others = stored_members(&self.root).into_iter().filter(|id| !own.contains(id));
+        others.map(|id| self.root.join(id.to_string())).filter(|dir| holds_member(dir)).collect()
     }
 
     /// Returns whether there are data of metastore, in any layout.
@@ -148,7 +154,7 @@ impl MemberDir {
     pub(crate) fn check_numbered_visible(&self) -> Result<(), Fatal> {
         let entries = fs::read_dir(&self.root).into_iter().flatten().flatten();
         let paths = entries.map(|entry| entry.path());
-        let mut dirs = paths.filter(|path| id_in_name(path).is_some() && !path.is_file());
+        let mut dirs = paths.filter(|path| id_in_name(path).is_some());
         dirs.try_for_each(|dir| check_readable(&dir).and_then(|()| check_log_readable(&dir)))
     }
 
@@ -271,9 +277,10 @@ impl MemberDir {
     /// Refuses a `{data-dir}/{id}` in place of its parent, unless it was started as etcd before. Its id
     /// follows from no flags, and after a move a start with the parent would not find it.
     fn check_not_numbered(&self) -> Result<(), Fatal> {
-        let Some(id) = id_in_name(&self.root) else { return Ok(()) };
+        let target = || id_in_name(&self.root.canonicalize().ok()?);
+        let Some(id) = id_in_name(&self.root).or_else(target) else { return Ok(()) };
         let is_known = self.has_arrived() || Marker::MEMBER_ID.path(&self.root).exists();
-        if is_known || owner(&self.root) != Some(id) {
+        if is_known || belongs_to(&self.root, id) != Some(true) {
             return Ok(());
         }
         let root = self.root.display();
@@ -416,30 +423,46 @@ fn id_in_name(dir: &Path) -> Option<u64> {
     dir.file_name()?.to_str()?.parse().ok()
 }
 
-/// Returns the id of the member whose data lie directly in a directory, if they tell it.
-fn owner(dir: &Path) -> Option<u64> {
-    stored_member_id(dir).ok().flatten().or_else(|| probe::member_id(&dir.join(RAFT)))
+/// Returns whether the data in a directory are those of the member that is started with this id, if
+/// they tell it. The data of a member that has healed itself fit any id.
+fn belongs_to(dir: &Path, id: u64) -> Option<bool> {
+    let owner =
+        stored_member_id(dir).ok().flatten().or_else(|| probe::member_id(&dir.join(RAFT)))?;
+    Some(owner == id || Marker::ASSIGNED_ID.read_id(dir) == Ok(Some(owner)))
 }
 
+/// Refuses a raft database that cannot be read. Without a state beside it, it is somebody else's.
 fn check_log_readable(dir: &Path) -> Result<(), Fatal> {
-    let raft = dir.join(RAFT);
-    check_readable(&raft).and_then(|()| check_readable(&raft.join("CURRENT")))
-}
-
-/// Refuses a directory or a file that exists and cannot be opened, and a link that leads nowhere, as
-/// one to a disk that is not mounted does.
-fn check_readable(place: &Path) -> Result<(), Fatal> {
-    // Opening a pipe would block.
-    if !(place.is_dir() || place.is_file() || (place.is_symlink() && !place.exists())) {
+    let mut entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    if !entries.any(|entry| entry.file_name().as_encoded_bytes().starts_with(b"state-")) {
         return Ok(());
     }
-    File::open(place).map(drop).map_err(|cause| {
-        Fatal::new(
-            format!("{} may hold the data of a member, and cannot be read: {cause}", place.display()),
-            "give it to this user with chown -R, or mount its disk; for an empty store, name another \
-             --data-dir",
-        )
-    })
+    let raft = dir.join(RAFT);
+    check_readable(&raft)?;
+    let current = raft.join("CURRENT");
+    match access(&current, Access::READ_OK) {
+        Err(cause @ Errno::ACCESS) => Err(hidden(&current, &cause.into())),
+        _ => Ok(()),
+    }
+}
+
+/// Refuses a directory that cannot be listed or entered, and a link that leads nowhere, as one to a disk
+/// that is not mounted does.
+fn check_readable(dir: &Path) -> Result<(), Fatal> {
+    let is_there = dir.is_dir() || (dir.is_symlink() && !dir.exists());
+    // The dot needs the right to enter, which `chmod -R a+r` does not give.
+    match fs::read_dir(dir.join(".")) {
+        Err(cause) if is_there => Err(hidden(dir, &cause)),
+        _ => Ok(()),
+    }
+}
+
+fn hidden(place: &Path, cause: &io::Error) -> Fatal {
+    Fatal::new(
+        format!("{} may hold the data of a member, and cannot be read: {cause}", place.display()),
+        "if it does, give it to this user with chown -R, or mount its disk; if not, rename it or name \
+         another --data-dir",
+    )
 }
 
 fn is_filled(dir: &Path) -> bool {

@@ -8,7 +8,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::{RAFT_FAMILIES, rocks::probe};
+use super::{RAFT_FAMILIES, STATE_FAMILIES, rocks::probe};
 
 /// Directory of the raft database.
 pub const RAFT: &str = "raft";
@@ -40,8 +40,15 @@ pub fn holds_member(dir: &Path) -> bool {
     // A restored member has no marker before its first start.
     let raft = dir.join(RAFT);
     let has_damaged_log = || is_part_of_database(&raft) && probe::family_names(&raft).is_err();
-    let has_state = || states(dir).is_ok_and(|states| !states.is_empty());
-    holds_log(dir) || ((has_marker || has_damaged_log()) && has_state())
+    let is_own = |state: &PathBuf| has_marker || (has_damaged_log() && has_state_families(state));
+    holds_log(dir) || states(dir).is_ok_and(|states| states.iter().any(is_own))
+}
+
+/// Returns whether a database has column families of a state, and no others. Earlier formats have fewer.
+fn has_state_families(dir: &Path) -> bool {
+    let mut names = probe::family_names(dir).unwrap_or_default();
+    names.retain(|name| name != rocksdb::DEFAULT_COLUMN_FAMILY_NAME);
+    names.len() > 1 && names.iter().all(|name| STATE_FAMILIES.iter().any(|own| name == own.name()))
 }
 
 /// Returns whether a member's raft database lies directly in this directory.
@@ -148,6 +155,7 @@ mod tests {
             "state-2024/notes.log",
             "state-of-the-art/CURRENT",
             "raft/raft.db",
+            "raft/LOCK",
         ];
         for file in files.iter().map(String::as_str).chain(foreign) {
             let path = dir.path().join(file);

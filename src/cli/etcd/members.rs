@@ -61,6 +61,12 @@ pub(super) fn identify(given: &mut Given, config: &mut Config) -> Result<(), Fat
     if own.founders.is_some() {
         dir.check_visible()?;
         dir.check_numbered_visible()?;
+        for copy in dir.copies() {
+            let copy = copy.display();
+            given.warnings.push(format!(
+                "{copy} is taken for a copy, because its name is not its member's id"
+            ));
+        }
     }
     // Only now, because installers take `member` as the sign that a member has found its cluster.
     dir.keep_etcd_out()?;

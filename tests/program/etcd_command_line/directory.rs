@@ -337,25 +337,27 @@ async fn no_cluster_is_founded_beside_data_that_cannot_be_read() {
     let site = Site::new();
     let as_etcd = || site.place.etcd(&site.flags(0));
     let as_metastore = || own_command(&site, &["--data-dir=m0.etcd"]);
-    let refuses = async |name: &str, command: Command| {
+    let refuses = async |name: &str, command: &dyn Fn() -> Command| {
         let root = site.place.path("m0.etcd");
         let before = names(&root);
         let set_mode = |mode| fs::set_permissions(root.join(name), Permissions::from_mode(mode));
-        set_mode(0).expect("close it");
-        let cause = format!("m0.etcd/{name} may hold the data of a member");
-        site.ends(0, start_unprivileged(&site, command), 1, &cause).await;
+        for mode in [0, 0o644] {
+            set_mode(mode).expect("close it");
+            site.ends(0, start_unprivileged(&site, command()), 1, "Permission denied").await;
+            assert!(site.log(0).contains(&format!("m0.etcd/{name}")), "{}", site.log(0));
+        }
         set_mode(0o700).expect("open it");
         assert_eq!(names(&root), before);
     };
     restore_numbered(&site).await;
-    refuses("1", as_etcd()).await;
+    refuses("1", &as_etcd).await;
     site.serve(0, &[]).await.terminate().await;
-    refuses("member", as_metastore()).await;
-    refuses("member/metastore", as_metastore()).await;
+    refuses("member", &as_metastore).await;
+    refuses("member/metastore", &as_metastore).await;
     flatten(&site);
     site.tool("chmod", "0 m0.etcd/state-1").expect("close it");
-    refuses("raft", as_etcd()).await;
-    refuses("raft", as_metastore()).await;
+    refuses("raft", &as_etcd).await;
+    refuses("raft", &as_metastore).await;
     site.tool("chmod", "700 m0.etcd/state-1").expect("open it");
     let _member = site.serve(0, &[]).await;
     assert_eq!(site.endpoint(0).get("key").await.as_deref(), Some("old"));
@@ -394,12 +396,16 @@ async fn a_numbered_directory_moves_only_if_it_is_the_members_own_and_its_parent
     site.tool("cp", "-a m0.etcd/1 m0.etcd/20260131").expect("copy the data");
     let copy = || site.tool("ls", "-lR --full-time m0.etcd/20260131").expect("list the copy");
     let before = copy();
-    site.refuses(0, &["--data-dir=m0.etcd/1"], "name the directory that contains `1`").await;
+    symlink("m0.etcd/1", site.place.path("link")).expect("a link");
+    for inside in ["--data-dir=m0.etcd/1", "--data-dir=link"] {
+        site.refuses(0, &[inside], "name the directory that contains `1`").await;
+    }
     for expected in [Some("old"), None] {
         let member = site.serve(0, &[]).await;
         assert_eq!(site.endpoint(0).get("key").await.as_deref(), expected);
         member.terminate().await;
         assert_eq!(copy(), before);
+        assert_eq!(site.log(0).contains("20260131 is taken for a copy"), expected.is_none());
         fs::remove_dir_all(site.place.path("m0.etcd/member")).expect("wipe the member");
     }
 }
