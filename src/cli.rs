@@ -20,6 +20,7 @@ mod playground;
 mod settings;
 mod snapshot;
 mod start;
+mod stored_member;
 #[cfg(test)]
 mod tests;
 mod tls;
@@ -368,14 +369,14 @@ pub struct Args {
 
 impl Args {
     /// Validates the options and returns the configuration. Data that an earlier version has stored
-    /// with etcd's command line are moved into the present layout.
+    /// with etcd's command line are moved into the present layout, and a restore of etcd is converted.
     ///
     /// # Errors
     /// Fails if options contradict each other, or if no node can run with them. Options that only a
     /// first start reads are validated only while the node has no data.
     pub fn into_config(self) -> Result<Config, Fatal> {
         let mut config = self.into_config_for_any_member()?;
-        start::find_member(&mut config)?;
+        stored_member::find_member(&mut config)?;
         let is_replaced = replacement::resume(&mut config)?;
         if !config.has_data() && !is_replaced {
             config.check_place()?;

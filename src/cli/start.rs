@@ -1,23 +1,16 @@
 //! Runs the node or the command that the settings ask for.
 
-use std::{
-    path::{Path, PathBuf},
-    sync::mpsc,
-    thread,
-    time::Duration,
-};
+use std::{path::PathBuf, sync::mpsc, thread, time::Duration};
 
 use slog::{Logger, info, warn};
 
-use super::{Cli, Settings};
+use super::{Cli, Settings, stored_member::unserved_etcd_warning};
 use crate::{
     config::Config,
     error::Fatal,
     logging,
-    node::{MemberDir, check_not_restoring, replacement, stored_member_id},
     run::{self, RootPassword},
-    snapshot::EtcdDir,
-    storage::{own_files::RAFT, private},
+    storage::private,
 };
 
 /// Maximum time for which a start waits until other users have lost access to the files of earlier
@@ -48,75 +41,10 @@ impl Settings {
     }
 }
 
-/// Makes metastore's own command line open the data of a member that was started as etcd, if the
-/// data directory holds no others of this member. Nobody chose that member's id, so the default of
-/// `--id` stands for it.
-pub(super) fn find_member(config: &mut Config) -> Result<(), Fatal> {
-    let numbered = config.data_dir.join(config.id.to_string());
-    if numbered.join(RAFT).exists() {
-        return Ok(());
-    }
-    let dir = MemberDir::new(&config.data_dir)?;
-    let nested = MemberDir::new(&numbered)?;
-    if nested.has_etcd_member() {
-        nested.settle()?;
-        return nested.keep_etcd_out();
-    }
-    if !dir.has_etcd_member() {
-        // A member that joins founds nothing, so nobody can take it for that etcd's successor.
-        if !config.join {
-            dir.check_visible()?;
-            nested.check_visible()?;
-            if dir.has_etcd_data() && !dir.has_own_data() {
-                return Err(etcd_dir_refusal(&config.data_dir));
-            }
-        }
-        return [numbered, dir.data()].iter().try_for_each(|target| check_not_restoring(target));
-    }
-    dir.settle()?;
-    dir.keep_etcd_out()?;
-    let root = config.data_dir.display();
-    let assigned = replacement::finish_setting_aside(&dir.data())?;
-    match stored_member_id(&dir.data())?.or(assigned) {
-        // Its flags still have the id from before its replacement.
-        Some(id) if assigned == Some(id) => {}
-        Some(id) if config.id == id || config.id == 1 => config.id = id,
-        Some(id) => {
-            return Err(Fatal::new(
-                format!("{root} holds data of member {id}, not of member {}", config.id),
-                "start it without --id, or give this member another --data-dir",
-            ));
-        }
-        None => {
-            return Err(Fatal::new(
-                format!("the member in {root} has not finished its first start as etcd"),
-                "start it as etcd again, with the same flags",
-            ));
-        }
-    }
-    Ok(())
-}
-
-/// Returns the refusal to found an empty cluster beside the data of an etcd. That etcd may be running,
-/// or have its log elsewhere, so its files need not be readable.
-fn etcd_dir_refusal(dir: &Path) -> Fatal {
-    let is_restored = EtcdDir::open(dir, None).is_ok_and(|files| files.is_unused());
-    let dir = dir.display();
-    let remedy = if is_restored {
-        format!("start it once with `metastore etcd --data-dir {dir}` and etcd's other flags")
-    } else {
-        format!("import them: metastore snapshot import {dir} --data-dir NEW")
-    };
-    Fatal::new(
-        format!("{dir} holds the data of an etcd, which has another format"),
-        format!("{remedy}; for an empty store, name another --data-dir"),
-    )
-}
-
 /// Runs the node. All log lines are written when this function returns.
 fn start(config: Config, password_file: Option<PathBuf>, warnings: &[String]) -> Result<(), Fatal> {
     let (logger, _flushes_when_dropped) = logging::start(config.log_format, config.log_level);
-    for warning in warnings {
+    for warning in warnings.iter().chain(&unserved_etcd_warning(&config)) {
         warn!(logger, "{}", warning);
     }
     start_logged(config, password_file, logger)

@@ -19,6 +19,8 @@
 //! | `{data-dir}/{id}` | metastore's own command line and restore | as a whole |
 //! | `member/snap/db` | `etcdutl snapshot restore` | converted in `metastore.converting` |
 
+mod numbered;
+mod readable;
 pub(super) mod step;
 #[cfg(test)]
 mod tests;
@@ -30,7 +32,7 @@ use std::{
 };
 
 use rustix::{
-    fs::{Access, FlockOperation, access, fcntl_lock, flock},
+    fs::{FlockOperation, fcntl_lock, flock},
     io::Errno,
 };
 
@@ -39,15 +41,17 @@ use super::{
     start::restored::create_complete,
 };
 use crate::{
-    config::{MEMBER, member_data, stored_members},
+    config::{MEMBER, member_data},
     error::Fatal,
     raftlog::{FOUNDING_POSITION, Recovered},
     storage::{
         own_files::{self, RAFT, SNAP, holds_member},
-        rocks::{Budget, Kind, RocksEngine, probe},
+        rocks::{Budget, Kind, RocksEngine},
     },
 };
 
+use numbered::NumberedDir;
+use readable::{check_log_readable, check_readable};
 use step::Step;
 
 /// etcd's database, below `member`. Every version opens it before it reads or creates a log.
@@ -112,22 +116,9 @@ impl MemberDir {
         self.converting().join(IMPORTED).exists()
     }
 
-    /// Returns the ids of the members in `{data-dir}/{id}`.
-    fn numbered(&self) -> Vec<u64> {
-        let mut ids = stored_members(&self.root);
-        ids.retain(|id| {
-            // Somebody's copy of a member may have a date as its name.
-            let dir = self.root.join(id.to_string());
-            holds_member(&dir) && belongs_to(&dir, *id) != Some(false)
-        });
-        ids
-    }
-
-    /// Returns the directories with a number as their name and the data of another member.
-    pub(crate) fn copies(&self) -> Vec<PathBuf> {
-        let own = self.numbered();
-        let others = stored_members(&self.root).into_iter().filter(|id| !own.contains(id));
-        others.map(|id| self.root.join(id.to_string())).filter(|dir| holds_member(dir)).collect()
+    /// Returns the members in `{data-dir}/{id}`.
+    fn numbered(&self) -> Vec<NumberedDir> {
+        NumberedDir::list(&self.root).into_iter().filter(NumberedDir::is_member).collect()
     }
 
     /// Returns whether there are data of metastore, in any layout.
@@ -147,15 +138,13 @@ impl MemberDir {
         check_log_readable(&self.root)
     }
 
-    /// Like [`check_visible`](Self::check_visible), for every `{data-dir}/{id}`.
+    /// Checks that a founding with etcd's command line would leave no data unserved.
     ///
     /// # Errors
-    /// When one exists and cannot be read.
-    pub(crate) fn check_numbered_visible(&self) -> Result<(), Fatal> {
-        let entries = fs::read_dir(&self.root).into_iter().flatten().flatten();
-        let paths = entries.map(|entry| entry.path());
-        let mut dirs = paths.filter(|path| id_in_name(path).is_some());
-        dirs.try_for_each(|dir| check_readable(&dir).and_then(|()| check_log_readable(&dir)))
+    /// As [`check_visible`](Self::check_visible), and when a `{data-dir}/{id}` holds data or may do so.
+    pub(crate) fn check_founding(&self) -> Result<(), Fatal> {
+        self.check_visible()?;
+        NumberedDir::list(&self.root).iter().try_for_each(NumberedDir::check_unused)
     }
 
     /// Returns whether `member` holds files of a real etcd.
@@ -187,7 +176,7 @@ impl MemberDir {
                     "move {theirs} away to keep the former, or restore into an empty directory"
                 ),
             )
-        } else if let Some(id) = self.numbered().first() {
+        } else if let Some(NumberedDir { id, .. }) = self.numbered().first() {
             // Both start beside the other's files, so nothing tells which came first.
             Fatal::new(
                 format!(
@@ -213,7 +202,7 @@ impl MemberDir {
     /// Returns whether a member with etcd's command line has left data here. `{data-dir}/{id}` of
     /// metastore's own command line, named by mistake, does not count.
     pub fn has_etcd_member(&self) -> bool {
-        let name = id_in_name(&self.root);
+        let name = NumberedDir::new(&self.root).map(|dir| dir.id);
         let id = stored_member_id(&self.root).ok().flatten();
         self.has_arrived() || (id.is_some() && id != name && holds_member(&self.root))
     }
@@ -225,25 +214,26 @@ impl MemberDir {
     /// or when the disk refuses.
     pub fn settle(&self) -> Result<bool, Fatal> {
         self.check_unmixed(false)?;
-        let steps = self.steps()?;
+        let numbered = self.numbered();
+        let steps = self.steps(&numbered)?;
         if steps.is_empty() {
             return Ok(false);
         }
-        let numbered = self.numbered().into_iter().map(|id| self.root.join(id.to_string()));
-        let sources = numbered.chain([self.root.clone()]).filter(|dir| holds_member(dir));
-        let _locks = sources.map(|dir| lock_database(&dir)).collect::<Result<Vec<_>, _>>()?;
+        let places = numbered.iter().map(|dir| &dir.path).chain([&self.root]);
+        let sources = places.filter(|dir| holds_member(dir));
+        let _locks = sources.map(|dir| lock_database(dir)).collect::<Result<Vec<_>, _>>()?;
         steps.iter().try_for_each(Step::run)?;
         Ok(true)
     }
 
     /// Returns the steps that are left until the data are in their place.
-    fn steps(&self) -> Result<Vec<Step>, Fatal> {
+    fn steps(&self, numbered: &[NumberedDir]) -> Result<Vec<Step>, Fatal> {
         let is_flat = self.moving().exists() || holds_member(&self.root);
-        let numbered = self.numbered();
         let places = [is_filled(&self.data()), self.is_converted(), is_flat];
         if places.iter().filter(|is_used| **is_used).count() + numbered.len() > 1 {
             let root = self.root.display();
-            let names: String = numbered.iter().map(|id| format!(", one in {root}/{id}")).collect();
+            let names: String =
+                numbered.iter().map(|dir| format!(", one in {root}/{}", dir.id)).collect();
             let what = format!("{root} holds the data of more than one member{names}");
             return Err(Fatal::new(what, "give each member a --data-dir of its own"));
         }
@@ -252,12 +242,11 @@ impl MemberDir {
         let mut steps = self.stand_ins();
         let source = if self.is_converted() {
             self.converting()
-        } else if let Some(id) = numbered.first() {
-            let source = self.root.join(id.to_string());
-            let id = Marker::ASSIGNED_ID.read_id(&source)?.unwrap_or(*id);
-            steps.push(Step::StoreId(source.clone(), id));
-            steps.push(Step::CreateFile(source.join(URL_FROM_FLAGS)));
-            source
+        } else if let Some(NumberedDir { id, path }) = numbered.first() {
+            // The name stands for `--id`. An assigned id replaces it later in the start, as always.
+            steps.push(Step::StoreId(path.clone(), *id));
+            steps.push(Step::CreateFile(path.join(URL_FROM_FLAGS)));
+            path.clone()
         } else if is_flat {
             self.check_not_numbered()?;
             steps.push(Step::CreateDir(self.moving()));
@@ -277,15 +266,15 @@ impl MemberDir {
     /// Refuses a `{data-dir}/{id}` in place of its parent, unless it was started as etcd before. Its id
     /// follows from no flags, and after a move a start with the parent would not find it.
     fn check_not_numbered(&self) -> Result<(), Fatal> {
-        let target = || id_in_name(&self.root.canonicalize().ok()?);
-        let Some(id) = id_in_name(&self.root).or_else(target) else { return Ok(()) };
+        let target = || NumberedDir::new(&self.root.canonicalize().ok()?);
+        let Some(dir) = NumberedDir::new(&self.root).or_else(target) else { return Ok(()) };
         let is_known = self.has_arrived() || Marker::MEMBER_ID.path(&self.root).exists();
-        if is_known || belongs_to(&self.root, id) != Some(true) {
+        if is_known || dir.owner() != Some(dir.id) {
             return Ok(());
         }
         let root = self.root.display();
         let what = format!("--data-dir {root} is the directory of a single member, not its parent");
-        Err(Fatal::new(what, format!("name the directory that contains `{id}`")))
+        Err(Fatal::new(what, format!("name the directory that contains `{}`", dir.id)))
     }
 
     /// Returns the member's files in the `--data-dir` itself. Of the state directories only the one
@@ -417,52 +406,6 @@ impl MemberDir {
     fn unreadable(&self, cause: io::Error) -> Fatal {
         Fatal::storage(format!("read {}", self.root.display()), cause)
     }
-}
-
-fn id_in_name(dir: &Path) -> Option<u64> {
-    dir.file_name()?.to_str()?.parse().ok()
-}
-
-/// Returns whether the data in a directory are those of the member that is started with this id, if
-/// they tell it. The data of a member that has healed itself fit any id.
-fn belongs_to(dir: &Path, id: u64) -> Option<bool> {
-    let owner =
-        stored_member_id(dir).ok().flatten().or_else(|| probe::member_id(&dir.join(RAFT)))?;
-    Some(owner == id || Marker::ASSIGNED_ID.read_id(dir) == Ok(Some(owner)))
-}
-
-/// Refuses a raft database that cannot be read. Without a state beside it, it is somebody else's.
-fn check_log_readable(dir: &Path) -> Result<(), Fatal> {
-    let mut entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    if !entries.any(|entry| entry.file_name().as_encoded_bytes().starts_with(b"state-")) {
-        return Ok(());
-    }
-    let raft = dir.join(RAFT);
-    check_readable(&raft)?;
-    let current = raft.join("CURRENT");
-    match access(&current, Access::READ_OK) {
-        Err(cause @ Errno::ACCESS) => Err(hidden(&current, &cause.into())),
-        _ => Ok(()),
-    }
-}
-
-/// Refuses a directory that cannot be listed or entered, and a link that leads nowhere, as one to a disk
-/// that is not mounted does.
-fn check_readable(dir: &Path) -> Result<(), Fatal> {
-    let is_there = dir.is_dir() || (dir.is_symlink() && !dir.exists());
-    // The dot needs the right to enter, which `chmod -R a+r` does not give.
-    match fs::read_dir(dir.join(".")) {
-        Err(cause) if is_there => Err(hidden(dir, &cause)),
-        _ => Ok(()),
-    }
-}
-
-fn hidden(place: &Path, cause: &io::Error) -> Fatal {
-    Fatal::new(
-        format!("{} may hold the data of a member, and cannot be read: {cause}", place.display()),
-        "if it does, give it to this user with chown -R, or mount its disk; if not, rename it or name \
-         another --data-dir",
-    )
 }
 
 fn is_filled(dir: &Path) -> bool {

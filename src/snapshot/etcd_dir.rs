@@ -102,7 +102,15 @@ impl EtcdDir {
         let wal_dir = wal_dir.map_or_else(|| root.join("member/wal"), Path::to_owned);
         let wal = Wal::read(&wal_dir).map_err(|cause| {
             let what = format!("cannot read etcd's log in {}: {cause}", wal_dir.display());
-            Fatal::new(what, if wal_dir.exists() { STOP_CLEANLY } else { "name it with --wal-dir" })
+            if wal_dir.exists() {
+                return Fatal::new(what, STOP_CLEANLY);
+            }
+            let remedy = format!(
+                "name it with --wal-dir; if there is none, restore the database, which may lack the \
+                 last writes: metastore snapshot restore {} --skip-hash-check --data-dir NEW",
+                database.display()
+            );
+            Fatal::new(what, remedy)
         })?;
         Ok(Self { root: root.to_owned(), database, wal, _lock: lock })
     }

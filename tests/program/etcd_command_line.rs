@@ -16,6 +16,7 @@ mod member;
 mod members;
 mod metrics;
 mod moves;
+mod own_layout;
 mod pages;
 mod root_password;
 mod site;

@@ -7,11 +7,11 @@ use std::path::Path;
 
 use super::given::Given;
 use crate::{
+    cli::stored_member::convert_restored,
     config::{ClusterEntry, Config, EtcdMember, is_unspecified, member_urls, split_url, url_like},
     error::Fatal,
     node::{MemberDir, check_no_restore, main_address, replacement, stored_member_id},
     proto::Members,
-    snapshot::EtcdDir,
 };
 
 use initial::Initial;
@@ -25,7 +25,10 @@ pub(super) fn identify(given: &mut Given, config: &mut Config) -> Result<(), Fat
     let dir = MemberDir::new(&config.data_dir)?;
     let mut own = settings(given, &dir.data())?;
     if dir.has_etcd_data() {
-        adopt_restored(given, &dir, &config.data_dir)?;
+        let wal_dir = given.get("wal-dir").filter(|dir| !dir.is_empty());
+        let kept = convert_restored(&config.data_dir, wal_dir)?;
+        let text = format!("converted the restored data; {} can be deleted", kept.display());
+        given.warnings.push(text);
     }
     if dir.settle()? {
         given.warnings.push(format!("moved the data of this member to {}", own.dir.display()));
@@ -59,14 +62,7 @@ pub(super) fn identify(given: &mut Given, config: &mut Config) -> Result<(), Fat
         None => own.founders = first_start(given, config)?,
     }
     if own.founders.is_some() {
-        dir.check_visible()?;
-        dir.check_numbered_visible()?;
-        for copy in dir.copies() {
-            let copy = copy.display();
-            given.warnings.push(format!(
-                "{copy} is taken for a copy, because its name is not its member's id"
-            ));
-        }
+        dir.check_founding()?;
     }
     // Only now, because installers take `member` as the sign that a member has found its cluster.
     dir.keep_etcd_out()?;
@@ -130,31 +126,6 @@ fn first_start(given: &Given, config: &mut Config) -> Result<Option<Members>, Fa
         config.cluster.extend(entries);
     }
     Ok((!config.join).then_some(members))
-}
-
-/// Converts etcd's files if they come straight from a restore. Refuses those of a member that has
-/// run: its peers may still be etcd, and the way back must stay open.
-fn adopt_restored(given: &mut Given, member: &MemberDir, dir: &Path) -> Result<(), Fatal> {
-    let wal_dir = given.get("wal-dir").filter(|dir| !dir.is_empty());
-    let cause = match EtcdDir::open(dir, wal_dir.map(Path::new)) {
-        Ok(files) if files.is_unused() => {
-            let kept = files.convert()?;
-            let text = format!("converted the restored data; {} can be deleted", kept.display());
-            given.warnings.push(text);
-            return Ok(());
-        }
-        Ok(_) => String::new(),
-        Err(fatal) => format!(" ({})", fatal.what),
-    };
-    member.check_unmixed(false)?;
-    let (dir, wal_dir) = (dir.display(), wal_dir.map(|dir| format!(" --wal-dir {dir}")));
-    Err(Fatal::new(
-        format!("{dir} holds the data of an etcd, which has another format{cause}"),
-        format!(
-            "stop all members, and import each: metastore snapshot import {dir}{} --data-dir NEW",
-            wal_dir.unwrap_or_default()
-        ),
-    ))
 }
 
 /// Returns the URLs in a flag. Without the flag, a listener on all addresses is advertised with the

@@ -75,17 +75,17 @@ fn crash_at_each_step(prepare: impl Fn(&MemberDir)) -> BTreeMap<String, Vec<u8>>
         (home, dir)
     };
     let (_home, whole) = prepared();
-    let count = whole.steps().unwrap().len();
+    let count = whole.steps(&whole.numbered()).unwrap().len();
     assert!(whole.settle().unwrap());
     let expected = tree(&whole.root);
     for done in 1..=count {
         let (_home, dir) = prepared();
-        let steps = dir.steps().unwrap();
+        let steps = dir.steps(&dir.numbered()).unwrap();
         steps[..done].iter().try_for_each(Step::run).unwrap();
         let last = &steps[done - 1];
         assert!(dir.member().join(ETCD_DATABASE).is_dir(), "etcd starts after {last:?}");
         assert!(dir.has_own_data() && !dir.has_etcd_data(), "after {last:?}");
-        assert!(dir.has_etcd_member() || dir.numbered() == [7], "after {last:?}");
+        assert!(dir.has_etcd_member() || dir.numbered().len() == 1, "after {last:?}");
         assert_eq!(dir.settle(), Ok(done < count), "after {last:?}");
         assert_eq!(tree(&dir.root), expected, "after {last:?}");
     }

@@ -31,7 +31,7 @@ fn mode(path: &Path) -> u32 {
     fs::metadata(path).expect("the file is still there").permissions().mode() & 0o777
 }
 
-fn names(dir: &Path) -> Vec<String> {
+pub fn names(dir: &Path) -> Vec<String> {
     let entries = fs::read_dir(dir).expect("list a directory").flatten();
     let mut names: Vec<_> = entries.map(|entry| entry.file_name().display().to_string()).collect();
     names.sort_unstable();
@@ -66,13 +66,13 @@ fn flatten(site: &Site) {
 }
 
 /// Starts `m0` with metastore's own command line.
-fn start_as_metastore(site: &Site, more: &[&str]) -> Running {
-    site.place.start("log-0", own_command(site, more))
+pub fn start_as_metastore(site: &Site, more: &[&str]) -> Running {
+    site.place.start("log-0", own_command(site, 0, more))
 }
 
-fn own_command(site: &Site, more: &[&str]) -> Command {
+pub fn own_command(site: &Site, member: usize, more: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_metastore"));
-    let url = site.client_url(0);
+    let url = site.client_url(member);
     command.args(["--port", url.rsplit(':').next().expect("a port")]).args(more);
     command.current_dir(site.place.path(""));
     command
@@ -90,9 +90,10 @@ fn start_unprivileged(site: &Site, command: Command) -> Running {
 }
 
 /// Restores the snapshot `old` to `m0.etcd/1`.
-async fn restore_numbered(site: &Site) {
+pub async fn restore_numbered(site: &Site) {
     save_two(site).await;
-    site.snapshot("restore old --data-dir m0.etcd").expect("restore");
+    let line = format!("restore old --data-dir m0.etcd --cluster {}", site.peer_url(0));
+    site.snapshot(&line).expect("restore");
 }
 
 #[tokio::test]
@@ -150,8 +151,6 @@ async fn swapping_member_restores_and_deleting_it_wipes() {
             let line =
                 format!("snapshot restore {file} {own} {} --data-dir m0.etcd", site.cluster(1));
             site.tool(tool, &line).expect("restore");
-            let own = start_as_metastore(&site, &["--data-dir=m0.etcd"]);
-            site.ends(0, own, 1, "start it once with `metastore etcd").await;
         }
         let running = site.serve(0, &[]).await;
         assert_eq!(site.endpoint(0).get("key").await.as_deref(), file);
@@ -336,7 +335,7 @@ async fn stored_directories_of_both_layouts_open_and_keep_their_markers() {
 async fn no_cluster_is_founded_beside_data_that_cannot_be_read() {
     let site = Site::new();
     let as_etcd = || site.place.etcd(&site.flags(0));
-    let as_metastore = || own_command(&site, &["--data-dir=m0.etcd"]);
+    let as_metastore = || own_command(&site, 0, &["--data-dir=m0.etcd"]);
     let refuses = async |name: &str, command: &dyn Fn() -> Command| {
         let root = site.place.path("m0.etcd");
         let before = names(&root);
@@ -400,14 +399,16 @@ async fn a_numbered_directory_moves_only_if_it_is_the_members_own_and_its_parent
     for inside in ["--data-dir=m0.etcd/1", "--data-dir=link"] {
         site.refuses(0, &[inside], "name the directory that contains `1`").await;
     }
-    for expected in [Some("old"), None] {
-        let member = site.serve(0, &[]).await;
-        assert_eq!(site.endpoint(0).get("key").await.as_deref(), expected);
-        member.terminate().await;
-        assert_eq!(copy(), before);
-        assert_eq!(site.log(0).contains("20260131 is taken for a copy"), expected.is_none());
-        fs::remove_dir_all(site.place.path("m0.etcd/member")).expect("wipe the member");
-    }
+    let member = site.serve(0, &[]).await;
+    assert_eq!(site.endpoint(0).get("key").await.as_deref(), Some("old"));
+    member.terminate().await;
+
+    fs::remove_dir_all(site.place.path("m0.etcd/member")).expect("wipe the member");
+    site.refuses(0, &[], "to m0.etcd/20260131.copy for an empty cluster").await;
+    assert_eq!(copy(), before);
+    site.tool("mv", "m0.etcd/20260131 m0.etcd/20260131.copy").expect("follow the advice");
+    let _member = site.serve(0, &[]).await;
+    assert_eq!(site.endpoint(0).get("key").await, None);
 }
 
 #[tokio::test]

@@ -1,0 +1,93 @@
+//! Finds the member in a `--data-dir` that the other command line, an etcd or its restore has made.
+
+use std::path::{Path, PathBuf};
+
+use crate::{
+    config::{Config, MEMBER, has_log},
+    error::Fatal,
+    node::{MemberDir, check_not_restoring, replacement, stored_member_id},
+    snapshot::EtcdDir,
+};
+
+/// Makes metastore's own command line open the data of a member that was started as etcd, if the
+/// data directory holds no others of this member. Nobody chose that member's id, so the default of
+/// `--id` stands for it.
+pub(super) fn find_member(config: &mut Config) -> Result<(), Fatal> {
+    let numbered = config.data_dir.join(config.id.to_string());
+    if has_log(&numbered) {
+        return Ok(());
+    }
+    let dir = MemberDir::new(&config.data_dir)?;
+    let nested = MemberDir::new(&numbered)?;
+    if nested.has_etcd_member() {
+        nested.settle()?;
+        return nested.keep_etcd_out();
+    }
+    // A member that joins, or shares the directory with others, is not that etcd's successor.
+    if dir.has_etcd_data() && (dir.has_etcd_member() || !(config.join || dir.has_own_data())) {
+        convert_restored(&config.data_dir, None)?;
+    }
+    if !dir.has_etcd_member() {
+        if !config.join {
+            dir.check_visible()?;
+            nested.check_visible()?;
+        }
+        return [numbered, dir.data()].iter().try_for_each(|target| check_not_restoring(target));
+    }
+    dir.settle()?;
+    dir.keep_etcd_out()?;
+    let root = config.data_dir.display();
+    let assigned = replacement::finish_setting_aside(&dir.data())?;
+    match stored_member_id(&dir.data())?.or(assigned) {
+        // Its flags still have the id from before its replacement.
+        Some(id) if assigned == Some(id) => {}
+        Some(id) if config.id == id || config.id == 1 => config.id = id,
+        Some(id) => {
+            return Err(Fatal::new(
+                format!("{root} holds data of member {id}, not of member {}", config.id),
+                "start it without --id, or give this member another --data-dir",
+            ));
+        }
+        None => {
+            return Err(Fatal::new(
+                format!("the member in {root} has not finished its first start as etcd"),
+                "start it as etcd again, with the same flags",
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Converts etcd's files if they come straight from a restore, and returns the new path of etcd's
+/// database. Refuses those of a member that has run: its peers may still be etcd, and the way back
+/// must stay open.
+pub(super) fn convert_restored(dir: &Path, wal_dir: Option<&str>) -> Result<PathBuf, Fatal> {
+    let cause = match EtcdDir::open(dir, wal_dir.map(Path::new)) {
+        Ok(files) if files.is_unused() => return files.convert(),
+        Ok(_) => String::new(),
+        Err(fatal) => format!(" ({})", fatal.what),
+    };
+    MemberDir::new(dir)?.check_unmixed(false)?;
+    let dir = dir.display();
+    let wal_flag = wal_dir.map(|dir| format!(" --wal-dir {dir}")).unwrap_or_default();
+    Err(Fatal::new(
+        format!("{dir} holds the data of an etcd, which has another format{cause}"),
+        format!(
+            "stop all members, and import each: metastore snapshot import {dir}{wal_flag} \
+             --data-dir NEW"
+        ),
+    ))
+}
+
+/// Returns a warning if data of an etcd, perhaps a restore, lie beside `{data-dir}/{id}`. Released
+/// versions have served such directories, so the start goes on.
+pub(super) fn unserved_etcd_warning(config: &Config) -> Option<String> {
+    MemberDir::new(&config.data_dir).ok()?.has_etcd_data().then(|| {
+        format!(
+            "{} holds the data of an etcd, which this member does not serve; if they are a restore \
+             for it, stop it, move {} elsewhere, and start it without --id and --join",
+            config.data_dir.join(MEMBER).display(),
+            config.node_dir().display()
+        )
+    })
+}

@@ -1,0 +1,44 @@
+//! Tells a place without data from one that this user cannot look into.
+
+use std::{fs, io, path::Path};
+
+use rustix::{
+    fs::{Access, access},
+    io::Errno,
+};
+
+use crate::{error::Fatal, storage::own_files::RAFT};
+
+/// Refuses a raft database that cannot be read. Without a state beside it, it is somebody else's.
+pub(super) fn check_log_readable(dir: &Path) -> Result<(), Fatal> {
+    let mut entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    if !entries.any(|entry| entry.file_name().as_encoded_bytes().starts_with(b"state-")) {
+        return Ok(());
+    }
+    let raft = dir.join(RAFT);
+    check_readable(&raft)?;
+    let current = raft.join("CURRENT");
+    match access(&current, Access::READ_OK) {
+        Err(cause @ Errno::ACCESS) => Err(hidden(&current, &cause.into())),
+        _ => Ok(()),
+    }
+}
+
+/// Refuses a directory that cannot be listed or entered, and a link that leads nowhere, as one to a disk
+/// that is not mounted does.
+pub(super) fn check_readable(dir: &Path) -> Result<(), Fatal> {
+    let is_there = dir.is_dir() || (dir.is_symlink() && !dir.exists());
+    // The dot needs the right to enter, which `chmod -R a+r` does not give.
+    match fs::read_dir(dir.join(".")) {
+        Err(cause) if is_there => Err(hidden(dir, &cause)),
+        _ => Ok(()),
+    }
+}
+
+fn hidden(place: &Path, cause: &io::Error) -> Fatal {
+    Fatal::new(
+        format!("{} may hold the data of a member, and cannot be read: {cause}", place.display()),
+        "if it does, give it to this user with chown -R, or mount its disk; if not, rename it or name \
+         another --data-dir",
+    )
+}

@@ -1,0 +1,142 @@
+//! `{data-dir}/{id}` and `member`, each under the command line that did not make it.
+
+use std::fs;
+
+use crate::etcd_command_line::{
+    Running,
+    directory::{names, own_command, restore_numbered, start_as_metastore},
+    files::{installed, save_two},
+    site::Site,
+    wait_for,
+};
+
+/// Starts a member with metastore's own command line, on the directory that it has as etcd.
+fn start_own(site: &Site, member: usize, more: &[&str]) -> Running {
+    let mut command = own_command(site, member, more);
+    command.arg(format!("--data-dir=m{member}.etcd"));
+    site.place.start(&format!("log-{member}"), command)
+}
+
+/// Returns the value of `key`, once the member is healthy.
+async fn value(site: &Site, member: usize) -> Option<String> {
+    wait_for(&site.endpoint(member), "/health").await;
+    site.endpoint(member).get("key").await
+}
+
+/// Puts etcd's restore of the snapshot `new` into the directory of one of `size` members.
+fn put_restored(site: &Site, tool: &str, member: usize, size: usize) {
+    let own = format!("--name m{member} --initial-advertise-peer-urls {}", site.peer_url(member));
+    let line = format!("snapshot restore new {own} {} --data-dir r{member}", site.cluster(size));
+    site.tool(tool, &line).expect("restore");
+    site.tool("mkdir", &format!("-p m{member}.etcd")).expect("the data directory");
+    site.tool("mv", &format!("r{member}/member m{member}.etcd")).expect("move the restore");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn members_that_etcdutl_restored_start_with_either_command_line() {
+    let Some(tool) = installed(&["etcdutl", "etcdctl"]) else { return };
+    let site = Site::new();
+    save_two(&site).await;
+    (0..3).for_each(|member| put_restored(&site, tool, member, 3));
+    let _members = [start_own(&site, 0, &[]), start_own(&site, 1, &[]), site.start(2, &[])];
+    for member in 0..3 {
+        assert_eq!(value(&site, member).await.as_deref(), Some("new"));
+        assert_eq!(names(&site.place.path(&format!("m{member}.etcd"))), ["member"]);
+    }
+}
+
+#[tokio::test]
+async fn a_restore_beside_a_numbered_directory_is_named_and_waits_until_that_has_moved() {
+    let Some(tool) = installed(&["etcdutl", "etcdctl"]) else { return };
+    let site = Site::new();
+    restore_numbered(&site).await;
+    put_restored(&site, tool, 0, 1);
+    let warning = "m0.etcd/member holds the data of an etcd, which this member does not serve";
+    let member = start_own(&site, 0, &[]);
+    assert_eq!(value(&site, 0).await.as_deref(), Some("old"));
+    member.terminate().await;
+    assert!(site.log(0).contains(warning), "{}", site.log(0));
+
+    site.tool("mv", "m0.etcd/1 away").expect("follow the advice");
+    let member = start_own(&site, 0, &[]);
+    assert_eq!(value(&site, 0).await.as_deref(), Some("new"));
+    member.terminate().await;
+    assert!(!site.log(0).contains(warning), "{}", site.log(0));
+}
+
+#[tokio::test]
+async fn a_database_of_etcd_without_its_log_gets_advice_that_works() {
+    let site = Site::new();
+    save_two(&site).await;
+    site.tool("install", "-D old lone/member/snap/db").expect("copy a back-up");
+    let refusal = site.snapshot("import lone --data-dir m0.etcd").expect_err("no log");
+    let (_, advice) = refusal.trim().split_once("metastore snapshot ").expect(&refusal);
+    site.snapshot(&advice.replace("NEW", "m0.etcd")).expect("follow the advice");
+    let _member = site.serve(0, &[]).await;
+    assert_eq!(value(&site, 0).await.as_deref(), Some("old"));
+}
+
+#[tokio::test]
+async fn an_empty_mount_point_for_the_log_does_not_hide_member() {
+    let site = Site::new();
+    restore_numbered(&site).await;
+    site.serve(0, &[]).await.terminate().await;
+    fs::create_dir_all(site.place.path("m0.etcd/1/raft")).expect("a mount point");
+    let cluster = format!("--cluster={}", site.peer_url(0));
+    let _member = start_as_metastore(&site, &["--data-dir=m0.etcd", &cluster]);
+    assert_eq!(value(&site, 0).await.as_deref(), Some("old"));
+}
+
+#[tokio::test]
+async fn no_cluster_is_founded_beside_a_renamed_member() {
+    let site = Site::new();
+    restore_numbered(&site).await;
+    site.tool("mv", "m0.etcd/1 m0.etcd/2").expect("rename it");
+    site.refuses(0, &[], "rename it to m0.etcd/1").await;
+    assert_eq!(names(&site.place.path("m0.etcd")), ["2"]);
+    site.tool("mv", "m0.etcd/2 m0.etcd/1").expect("follow the advice");
+    let _member = site.serve(0, &[]).await;
+    assert_eq!(value(&site, 0).await.as_deref(), Some("old"));
+}
+
+#[tokio::test]
+async fn no_cluster_is_founded_beside_a_member_that_has_lost_its_log() {
+    let site = Site::new();
+    let member = start_own(&site, 0, &[&format!("--cluster={}", site.peer_url(0))]);
+    assert_eq!(value(&site, 0).await, None);
+    site.endpoint(0).put("key", "value").await;
+    member.terminate().await;
+    site.tool("mv", "m0.etcd/1/raft lost").expect("lose the log");
+    site.refuses(0, &[], "raft").await;
+    assert!(site.place.path("m0.etcd/member/metastore/state-1").is_dir());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_healed_member_moves_into_member_and_its_copy_does_not() {
+    let site = Site::new();
+    let urls: Vec<_> = (0..3).map(|member| site.peer_url(member)).collect();
+    let cluster = format!("--cluster={}", urls.join(","));
+    let start = |member: usize| {
+        start_own(&site, member, &["--auto-replace", &cluster, &format!("--id={}", member + 1)])
+    };
+    let [first, _second, _third] = [0, 1, 2].map(start);
+    assert_eq!(value(&site, 0).await, None);
+    site.endpoint(0).put("key", "value").await;
+    first.terminate().await;
+    fs::remove_dir_all(site.place.path("m0.etcd/1")).expect("wipe the member");
+    let healed = start(0);
+    assert_eq!(value(&site, 0).await.as_deref(), Some("value"));
+    healed.terminate().await;
+
+    // A damaged id must not turn the member into somebody's copy.
+    let assigned = fs::read(site.place.path("m0.etcd/1/assigned-id")).expect("it has healed");
+    fs::write(site.place.path("m0.etcd/1/assigned-id"), "?").expect("damage the id");
+    site.refuses(0, &[], "assigned-id holds no member id").await;
+    fs::write(site.place.path("m0.etcd/member/metastore/assigned-id"), assigned).expect("mend it");
+    site.serve(0, &[]).await.terminate().await;
+
+    site.tool("cp", "-a m0.etcd/member/metastore m0.etcd/20260131").expect("copy the data");
+    let _moved = site.serve(0, &[]).await;
+    assert_eq!(value(&site, 0).await.as_deref(), Some("value"));
+    assert_eq!(site.members(0).await.len(), 3);
+}
