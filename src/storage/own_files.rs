@@ -37,7 +37,7 @@ const FILES: [&str; 13] = [
 /// is lost or damaged counts too, so that its start fails and founds no empty cluster.
 pub fn holds_member(dir: &Path) -> bool {
     let has_marker = ["member-id", "watermark-log"].iter().any(|name| dir.join(name).is_file());
-    // A restored member has no marker before its first start.
+    // A member that an earlier version has restored has no marker before its first start.
     let raft = dir.join(RAFT);
     let has_damaged_log = || is_part_of_database(&raft) && probe::family_names(&raft).is_err();
     let is_own = |state: &PathBuf| has_marker || (has_damaged_log() && has_state_families(state));

@@ -14,7 +14,7 @@ use crate::{
     machine::{self, StateMachine},
     node::{data_dir::DataDir, etcd_member::store_member_id},
     proto::{Founder, FoundingRecord, Identity, Members},
-    raftlog::{self, FOUNDING_POSITION, LogWriter, Persist, Recovered},
+    raftlog::{self, FOUNDING_POSITION, LogWriter, Persist, Recovered, Watermark},
     storage::rocks::{RocksEngine, create_directory, sync_directory},
 };
 
@@ -64,9 +64,23 @@ pub fn found_on_files<P, T, E: From<Fatal>>(
         drop(engine);
         let cluster_id = machine::cluster_id(&record);
         let identity = Identity { cluster_id, member_id: id, incarnation };
-        raftlog::found(&raft, &identity, &name)?;
+        found_log(&data_dir, &raft, &identity, &name)?;
         Ok((identity, filled))
     })
+}
+
+/// Begins the log on the state `name`, with a watermark. Without one, a start would take a lost or
+/// damaged log for an unfinished founding, and would delete the restored state.
+fn found_log(
+    data_dir: &DataDir,
+    raft: &RocksEngine,
+    identity: &Identity,
+    name: &str,
+) -> Result<Recovered, Fatal> {
+    raftlog::found(raft, identity, name)?;
+    let log = Recovered::read(raft)?;
+    Watermark::open(data_dir.watermark(), &log)?;
+    Ok(log)
 }
 
 /// Has `make` fill a directory beside `root`, and moves that to `root` once it is complete.
@@ -190,8 +204,7 @@ fn found_with_data<T>(
         member_id: id,
         incarnation: rand::random_range(1..u64::MAX),
     };
-    raftlog::found(&raft, &identity, &name)?;
-    let log = Recovered::read(&raft)?;
+    let log = found_log(&data_dir, &raft, &identity, &name)?;
     let term = etcd_term.unwrap_or_else(|| term_after_break(log.hard_state.term));
     if term > log.hard_state.term {
         let hard_state = Some(HardState { term, ..log.hard_state.clone() });
