@@ -40,7 +40,7 @@ use crate::{
         parse_id, parse_port_number, parse_size,
     },
     error::Fatal,
-    node::replacement,
+    node::{MemberDir, replacement},
     replica::DEFAULT_PRIORITY,
     version::BUILD,
 };
@@ -379,6 +379,9 @@ impl Args {
         stored_member::find_member(&mut config)?;
         let is_replaced = replacement::resume(&mut config)?;
         if !config.has_data() && !is_replaced {
+            if !config.join {
+                MemberDir::new(&config.data_dir)?.check_names(&config.cluster)?;
+            }
             config.check_place()?;
             config.check_first_start()?;
         }

@@ -1,12 +1,13 @@
 //! Finds the member in a `--data-dir` that the other command line, an etcd or its restore has made.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use crate::{
-    config::{Config, MEMBER, has_log},
+    config::{Config, MEMBER},
     error::Fatal,
     node::{MemberDir, check_not_restoring, replacement, stored_member_id},
     snapshot::EtcdDir,
+    storage::own_files::{RAFT, is_part_of_database},
 };
 
 /// Makes metastore's own command line open the data of a member that was started as etcd, if the
@@ -14,18 +15,21 @@ use crate::{
 /// `--id` stands for it.
 pub(super) fn find_member(config: &mut Config) -> Result<(), Fatal> {
     let numbered = config.data_dir.join(config.id.to_string());
-    if has_log(&numbered) {
-        return Ok(());
-    }
     let dir = MemberDir::new(&config.data_dir)?;
     let nested = MemberDir::new(&numbered)?;
+    // With data in both places, `settle` refuses the start.
+    if is_part_of_database(&numbered.join(RAFT)) && !dir.has_arrived() && !nested.has_arrived() {
+        return Ok(());
+    }
     if nested.has_etcd_member() {
         nested.settle()?;
         return nested.keep_etcd_out();
     }
     // A member that joins, or shares the directory with others, is not that etcd's successor.
     if dir.has_etcd_data() && (dir.has_etcd_member() || !(config.join || dir.has_own_data())) {
-        convert_restored(&config.data_dir, None)?;
+        let restored = open_restored(&config.data_dir, None)?;
+        check_names_no_cluster(config)?;
+        restored.convert()?;
     }
     if !dir.has_etcd_member() {
         if !config.join {
@@ -37,7 +41,8 @@ pub(super) fn find_member(config: &mut Config) -> Result<(), Fatal> {
     dir.settle()?;
     dir.keep_etcd_out()?;
     let root = config.data_dir.display();
-    let assigned = replacement::finish_setting_aside(&dir.data())?;
+    let assigned =
+        replacement::unless_damaged(config, replacement::finish_setting_aside(&dir.data()))?;
     match stored_member_id(&dir.data())?.or(assigned) {
         // Its flags still have the id from before its replacement.
         Some(id) if assigned == Some(id) => {}
@@ -58,12 +63,24 @@ pub(super) fn find_member(config: &mut Config) -> Result<(), Fatal> {
     Ok(())
 }
 
-/// Converts etcd's files if they come straight from a restore, and returns the new path of etcd's
-/// database. Refuses those of a member that has run: its peers may still be etcd, and the way back
-/// must stay open.
-pub(super) fn convert_restored(dir: &Path, wal_dir: Option<&str>) -> Result<PathBuf, Fatal> {
+/// Refuses to start a restore with the flags of a member of some cluster. The restore may be a leftover
+/// beside a wiped member, whose clients would then read old data.
+fn check_names_no_cluster(config: &Config) -> Result<(), Fatal> {
+    if config.id == 1 && config.cluster.len() <= 1 && config.healing.is_none() {
+        return Ok(());
+    }
+    let member = config.data_dir.join(MEMBER);
+    Err(Fatal::new(
+        format!("{} holds restored data, with ids and members of their own", member.display()),
+        "to serve them, start once without --id, --cluster and --auto-replace; otherwise move them away",
+    ))
+}
+
+/// Opens etcd's files if they come straight from a restore. Refuses those of a member that has run:
+/// its peers may still be etcd, and the way back must stay open.
+pub(super) fn open_restored(dir: &Path, wal_dir: Option<&str>) -> Result<EtcdDir, Fatal> {
     let cause = match EtcdDir::open(dir, wal_dir.map(Path::new)) {
-        Ok(files) if files.is_unused() => return files.convert(),
+        Ok(files) if files.is_unused() => return Ok(files),
         Ok(_) => String::new(),
         Err(fatal) => format!(" ({})", fatal.what),
     };
@@ -84,10 +101,9 @@ pub(super) fn convert_restored(dir: &Path, wal_dir: Option<&str>) -> Result<Path
 pub(super) fn unserved_etcd_warning(config: &Config) -> Option<String> {
     MemberDir::new(&config.data_dir).ok()?.has_etcd_data().then(|| {
         format!(
-            "{} holds the data of an etcd, which this member does not serve; if they are a restore \
-             for it, stop it, move {} elsewhere, and start it without --id and --join",
+            "{} holds the data of an etcd, which this member does not serve; if they are a restore, \
+             move `member` into an empty directory and name that as --data-dir",
             config.data_dir.join(MEMBER).display(),
-            config.node_dir().display()
         )
     })
 }

@@ -28,9 +28,6 @@ pub fn member_data(data_dir: &Path) -> PathBuf {
 /// moved its data into `member`, also if that start named `{data-dir}/{id}` as its data directory.
 pub(super) fn node_dir(data_dir: &Path, id: u64) -> PathBuf {
     let numbered = data_dir.join(id.to_string());
-    if has_log(&numbered) {
-        return numbered;
-    }
     let has_id = |dir: &Path| ["member-id", "assigned-id"].iter().any(|it| dir.join(it).exists());
     let moved = [member_data(&numbered), member_data(data_dir)];
     moved.into_iter().find(|dir| has_member(dir) || has_id(dir)).unwrap_or(numbered)
@@ -153,13 +150,6 @@ impl Config {
 /// Returns whether the directory belongs to a member with data.
 fn has_member(dir: &Path) -> bool {
     dir.join("raft").exists()
-}
-
-/// Returns whether a member's directory may hold a raft database. An empty `raft`, such as a mount
-/// point that a move has left behind, holds none.
-pub(crate) fn has_log(dir: &Path) -> bool {
-    let is_empty = fs::read_dir(dir.join("raft")).is_ok_and(|mut files| files.next().is_none());
-    has_member(dir) && !is_empty
 }
 
 /// Returns the ids of the members with data in a `--data-dir`, sorted.

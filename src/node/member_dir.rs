@@ -41,7 +41,7 @@ use super::{
     start::restored::create_complete,
 };
 use crate::{
-    config::{MEMBER, member_data},
+    config::{ClusterEntry, MEMBER, member_data},
     error::Fatal,
     raftlog::{FOUNDING_POSITION, Recovered},
     storage::{
@@ -108,7 +108,7 @@ impl MemberDir {
     }
 
     /// Returns whether `member` holds data of metastore, or the first files of a move.
-    fn has_arrived(&self) -> bool {
+    pub(crate) fn has_arrived(&self) -> bool {
         is_filled(&self.data()) || self.moving().exists() || self.is_converted()
     }
 
@@ -138,13 +138,25 @@ impl MemberDir {
         check_log_readable(&self.root)
     }
 
-    /// Checks that a founding with etcd's command line would leave no data unserved.
+    /// Checks that a new store in `member`, empty or restored, would leave no data unserved.
     ///
     /// # Errors
     /// As [`check_visible`](Self::check_visible), and when a `{data-dir}/{id}` holds data or may do so.
     pub(crate) fn check_founding(&self) -> Result<(), Fatal> {
         self.check_visible()?;
-        NumberedDir::list(&self.root).iter().try_for_each(NumberedDir::check_unused)
+        let dirs = NumberedDir::list(&self.root);
+        dirs.iter().try_for_each(|dir| dir.check_visible().and_then(|()| dir.check_unused()))
+    }
+
+    /// Checks that a new store in `{data-dir}/{id}` would leave no data under a wrong name unserved.
+    /// The `listed` members may share the directory, and may be changing their files.
+    ///
+    /// # Errors
+    /// When there are such data.
+    pub(crate) fn check_names(&self, listed: &[ClusterEntry]) -> Result<(), Fatal> {
+        let mut dirs = NumberedDir::list(&self.root);
+        dirs.retain(|dir| !listed.iter().any(|it| dir.is_named_after(it.id)) && !dir.is_member());
+        dirs.iter().try_for_each(NumberedDir::check_unused)
     }
 
     /// Returns whether `member` holds files of a real etcd.
@@ -242,7 +254,8 @@ impl MemberDir {
         let mut steps = self.stand_ins();
         let source = if self.is_converted() {
             self.converting()
-        } else if let Some(NumberedDir { id, path }) = numbered.first() {
+        } else if let Some(dir @ NumberedDir { id, path }) = numbered.first() {
+            steps.extend(dir.make_links_absolute()?);
             // The name stands for `--id`. An assigned id replaces it later in the start, as always.
             steps.push(Step::StoreId(path.clone(), *id));
             steps.push(Step::CreateFile(path.join(URL_FROM_FLAGS)));
@@ -374,6 +387,7 @@ impl MemberDir {
         }
         self.discard_earlier_conversion()?;
         self.check_unmixed(true)?;
+        self.check_founding()?;
         Step::Delete(self.converting()).run()?;
         make(&self.converting())?;
         self.commit_conversion().run()?;

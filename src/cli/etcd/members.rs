@@ -7,7 +7,7 @@ use std::path::Path;
 
 use super::given::Given;
 use crate::{
-    cli::stored_member::convert_restored,
+    cli::stored_member::open_restored,
     config::{ClusterEntry, Config, EtcdMember, is_unspecified, member_urls, split_url, url_like},
     error::Fatal,
     node::{MemberDir, check_no_restore, main_address, replacement, stored_member_id},
@@ -26,7 +26,7 @@ pub(super) fn identify(given: &mut Given, config: &mut Config) -> Result<(), Fat
     let mut own = settings(given, &dir.data())?;
     if dir.has_etcd_data() {
         let wal_dir = given.get("wal-dir").filter(|dir| !dir.is_empty());
-        let kept = convert_restored(&config.data_dir, wal_dir)?;
+        let kept = open_restored(&config.data_dir, wal_dir)?.convert()?;
         let text = format!("converted the restored data; {} can be deleted", kept.display());
         given.warnings.push(text);
     }

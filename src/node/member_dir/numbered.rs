@@ -2,16 +2,19 @@
 
 use std::{
     fs,
-    path::{Path, PathBuf},
+    path::{Component, Path, PathBuf},
 };
 
-use super::readable::{check_log_readable, check_readable};
+use super::{
+    readable::{check_log_readable, check_readable},
+    step::Step,
+};
 use crate::{
     error::Fatal,
     lifecycle::ASSIGNED_IDS,
-    node::etcd_member::stored_member_id,
+    node::{etcd_member::stored_member_id, markers::Marker},
     storage::{
-        own_files::{RAFT, holds_member},
+        own_files::{self, RAFT, SNAP, holds_member, is_part_of_database},
         rocks::probe,
     },
 };
@@ -24,11 +27,15 @@ pub(super) struct NumberedDir {
 }
 
 impl NumberedDir {
-    /// Returns `None` unless the name is an id as metastore writes it. `01` is not.
+    /// Returns `None` unless the name is a number.
     pub fn new(path: &Path) -> Option<Self> {
-        let name = path.file_name()?.to_str()?;
-        let id: u64 = name.parse().ok()?;
-        (id.to_string() == name).then(|| Self { id, path: path.to_owned() })
+        let id = path.file_name()?.to_str()?.parse().ok()?;
+        Some(Self { id, path: path.to_owned() })
+    }
+
+    /// Returns whether the member `id` looks for its data here. None looks in `01`.
+    pub fn is_named_after(&self, id: u64) -> bool {
+        self.path.ends_with(id.to_string())
     }
 
     /// Returns all in a `--data-dir`, sorted by id.
@@ -39,10 +46,12 @@ impl NumberedDir {
         dirs
     }
 
-    /// Returns whether it holds the member that it is named after, as far as the data tell.
+    /// Returns whether it holds the log of the member that it is named after, as far as the data tell.
     /// Somebody's copy of a member may have a date as its name.
     pub fn is_member(&self) -> bool {
-        holds_member(&self.path) && self.owner().is_none_or(|owner| owner == self.id)
+        is_part_of_database(&self.path.join(RAFT))
+            && holds_member(&self.path)
+            && self.is_named_after(self.owner().unwrap_or(self.id))
     }
 
     /// Returns the id with which these data are started, if they tell it.
@@ -50,26 +59,45 @@ impl NumberedDir {
         stored_member_id(&self.path).ok().flatten().or_else(|| {
             let in_log = probe::member_id(&self.path.join(RAFT))?;
             // A member that has healed itself keeps its directory, so its data fit any name.
-            Some(if ASSIGNED_IDS.contains(&in_log) { self.id } else { in_log })
+            let has_healed =
+                ASSIGNED_IDS.contains(&in_log) && Marker::ASSIGNED_ID.path(&self.path).exists();
+            Some(if has_healed { self.id } else { in_log })
         })
     }
 
-    /// Checks that it holds no data, so that a cluster may be founded beside it. Nothing tells a
-    /// copy from a member that somebody has renamed.
-    pub fn check_unused(&self) -> Result<(), Fatal> {
+    /// Returns the steps after which the member's links to other disks survive a move of the directory.
+    pub fn make_links_absolute(&self) -> Result<Vec<Step>, Fatal> {
+        let unreadable = |cause| Fatal::storage(format!("read {}", self.path.display()), cause);
+        let mut paths = own_files::lasting(&self.path).map_err(unreadable)?;
+        paths.push(self.path.join(SNAP));
+        let leads_up = |target: PathBuf| target.components().any(|it| it == Component::ParentDir);
+        paths.retain(|path| fs::read_link(path).is_ok_and(leads_up));
+        let next = self.path.join("link.next");
+        Ok(paths.into_iter().flat_map(|link| Step::make_absolute(link, next.clone())).collect())
+    }
+
+    /// Checks that this user would see a member's data in it.
+    pub fn check_visible(&self) -> Result<(), Fatal> {
         check_readable(&self.path)?;
-        check_log_readable(&self.path)?;
+        check_log_readable(&self.path)
+    }
+
+    /// Checks that it holds no data, so that a new store may begin beside it. Nothing tells a copy
+    /// from a member that somebody has renamed.
+    pub fn check_unused(&self) -> Result<(), Fatal> {
         if !holds_member(&self.path) {
             return Ok(());
         }
-        let owner = self.owner().unwrap_or(self.id);
         let path = self.path.display();
+        let repair = match self.owner().filter(|owner| !self.is_named_after(*owner)) {
+            Some(owner) => {
+                format!("rename it to {}", self.path.with_file_name(owner.to_string()).display())
+            }
+            None => format!("put back or mount {path}/{RAFT}"),
+        };
         Err(Fatal::new(
-            format!("{path} holds the data of member {owner}, so no empty cluster is founded here"),
-            format!(
-                "rename it to {} to serve them, or to {path}.copy for an empty cluster",
-                self.path.with_file_name(owner.to_string()).display()
-            ),
+            format!("{path} holds data of a member, which this start would not serve"),
+            format!("if it is a copy, rename it to {path}.copy; otherwise {repair}"),
         ))
     }
 }

@@ -4,7 +4,7 @@ use std::{
     fs::{self, File},
     io::{self, ErrorKind},
     os::unix::fs::symlink,
-    path::{Path, PathBuf},
+    path::{Component, Path, PathBuf},
 };
 
 use crate::{
@@ -38,12 +38,15 @@ impl Step {
     pub fn moves(from: PathBuf, to: PathBuf) -> Vec<Self> {
         let mut steps = Vec::new();
         if fs::read_link(&from).is_ok_and(|target| target.is_relative()) {
-            let absolute = to.with_extension("link");
-            steps.push(Self::CopyLink(from.clone(), absolute.clone()));
-            steps.push(Self::Rename(absolute, from.clone()));
+            steps.extend(Self::make_absolute(from.clone(), to.with_extension("link")));
         }
         steps.push(Self::Rename(from, to));
         steps
+    }
+
+    /// Returns the steps that replace a symbolic link by an absolute one, which is made at `next`.
+    pub fn make_absolute(link: PathBuf, next: PathBuf) -> [Self; 2] {
+        [Self::CopyLink(link.clone(), next.clone()), Self::Rename(next, link)]
     }
 
     pub fn run(&self) -> Result<(), Fatal> {
@@ -85,7 +88,15 @@ fn rename(from: &Path, to: &Path) -> Result<(), Fatal> {
 }
 
 fn copy_link(from: &Path, to: &Path) -> io::Result<()> {
-    let target = fs::canonicalize(parent(from))?.join(fs::read_link(from)?);
+    let mut target = fs::canonicalize(parent(from))?;
+    for part in fs::read_link(from)?.components() {
+        // The way must not lead through the link's own directory, because that may move too.
+        match part {
+            Component::CurDir => {}
+            Component::ParentDir => target = fs::canonicalize(target.join(part))?,
+            _ => target.push(part),
+        }
+    }
     delete(to)?;
     symlink(target, to)
 }

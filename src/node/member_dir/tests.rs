@@ -122,6 +122,18 @@ fn a_relative_link_to_another_disk_still_leads_there() {
 }
 
 #[test]
+fn relative_links_in_a_numbered_directory_still_lead_to_their_databases() {
+    crash_at_each_step(|dir| {
+        let own = dir.root.join("7");
+        create_member(&own);
+        for (name, target) in [(RAFT, "./../../fast"), ("state-9", "inside")] {
+            fs::rename(own.join(name), own.join(target)).unwrap();
+            symlink(target, own.join(name)).unwrap();
+        }
+    });
+}
+
+#[test]
 fn a_numbered_directory_moves_with_a_crash_at_any_step() {
     let end = crash_at_each_step(|dir| {
         create_member(&dir.root.join("7"));

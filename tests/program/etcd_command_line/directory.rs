@@ -404,7 +404,7 @@ async fn a_numbered_directory_moves_only_if_it_is_the_members_own_and_its_parent
     member.terminate().await;
 
     fs::remove_dir_all(site.place.path("m0.etcd/member")).expect("wipe the member");
-    site.refuses(0, &[], "to m0.etcd/20260131.copy for an empty cluster").await;
+    site.refuses(0, &[], "if it is a copy, rename it to m0.etcd/20260131.copy").await;
     assert_eq!(copy(), before);
     site.tool("mv", "m0.etcd/20260131 m0.etcd/20260131.copy").expect("follow the advice");
     let _member = site.serve(0, &[]).await;

@@ -1,6 +1,6 @@
 //! `{data-dir}/{id}` and `member`, each under the command line that did not make it.
 
-use std::fs;
+use std::{fs, os::unix::fs::symlink};
 
 use crate::etcd_command_line::{
     Running,
@@ -15,6 +15,13 @@ fn start_own(site: &Site, member: usize, more: &[&str]) -> Running {
     let mut command = own_command(site, member, more);
     command.arg(format!("--data-dir=m{member}.etcd"));
     site.place.start(&format!("log-{member}"), command)
+}
+
+/// Checks that both command lines refuse the directory of `m0`.
+async fn both_refuse(site: &Site, text: &str) {
+    site.refuses(0, &[], text).await;
+    let cluster = format!("--cluster={}", site.peer_url(0));
+    site.ends(0, start_own(site, 0, &[&cluster]), 1, text).await;
 }
 
 /// Returns the value of `key`, once the member is healthy.
@@ -57,7 +64,11 @@ async fn a_restore_beside_a_numbered_directory_is_named_and_waits_until_that_has
     member.terminate().await;
     assert!(site.log(0).contains(warning), "{}", site.log(0));
 
-    site.tool("mv", "m0.etcd/1 away").expect("follow the advice");
+    site.tool("mv", "m0.etcd/1 away").expect("wipe the member");
+    let two = format!("--cluster={},{}", site.peer_url(0), site.peer_url(1));
+    for flag in ["--auto-replace", "--id=2", &two] {
+        site.ends(0, start_own(&site, 0, &[flag]), 1, "ids and members of their own").await;
+    }
     let member = start_own(&site, 0, &[]);
     assert_eq!(value(&site, 0).await.as_deref(), Some("new"));
     member.terminate().await;
@@ -81,7 +92,7 @@ async fn an_empty_mount_point_for_the_log_does_not_hide_member() {
     let site = Site::new();
     restore_numbered(&site).await;
     site.serve(0, &[]).await.terminate().await;
-    fs::create_dir_all(site.place.path("m0.etcd/1/raft")).expect("a mount point");
+    fs::create_dir_all(site.place.path("m0.etcd/1/raft/lost+found")).expect("a mount point");
     let cluster = format!("--cluster={}", site.peer_url(0));
     let _member = start_as_metastore(&site, &["--data-dir=m0.etcd", &cluster]);
     assert_eq!(value(&site, 0).await.as_deref(), Some("old"));
@@ -91,24 +102,55 @@ async fn an_empty_mount_point_for_the_log_does_not_hide_member() {
 async fn no_cluster_is_founded_beside_a_renamed_member() {
     let site = Site::new();
     restore_numbered(&site).await;
-    site.tool("mv", "m0.etcd/1 m0.etcd/2").expect("rename it");
-    site.refuses(0, &[], "rename it to m0.etcd/1").await;
-    assert_eq!(names(&site.place.path("m0.etcd")), ["2"]);
-    site.tool("mv", "m0.etcd/2 m0.etcd/1").expect("follow the advice");
+    for name in ["2", "01"] {
+        site.tool("mv", &format!("m0.etcd/1 m0.etcd/{name}")).expect("rename it");
+        both_refuse(&site, "otherwise rename it to m0.etcd/1").await;
+        assert_eq!(names(&site.place.path("m0.etcd")), [name]);
+        site.tool("mv", &format!("m0.etcd/{name} m0.etcd/1")).expect("follow the advice");
+    }
     let _member = site.serve(0, &[]).await;
     assert_eq!(value(&site, 0).await.as_deref(), Some("old"));
 }
 
 #[tokio::test]
-async fn no_cluster_is_founded_beside_a_member_that_has_lost_its_log() {
+async fn a_restored_member_that_has_lost_its_log_keeps_its_state() {
     let site = Site::new();
-    let member = start_own(&site, 0, &[&format!("--cluster={}", site.peer_url(0))]);
-    assert_eq!(value(&site, 0).await, None);
-    site.endpoint(0).put("key", "value").await;
-    member.terminate().await;
+    restore_numbered(&site).await;
     site.tool("mv", "m0.etcd/1/raft lost").expect("lose the log");
-    site.refuses(0, &[], "raft").await;
-    assert!(site.place.path("m0.etcd/member/metastore/state-1").is_dir());
+    site.refuses(0, &[], "put back or mount m0.etcd/1/raft").await;
+    site.tool("cp", "-a m0.etcd/1 m0.etcd/20260131").expect("copy the rest");
+    site.tool("mkdir", "m0.etcd/1/raft").expect("a mount point");
+    let cluster = format!("--cluster={}", site.peer_url(0));
+    site.ends(0, start_own(&site, 0, &[&cluster]), 1, "watermark").await;
+
+    site.tool("rm", "-r m0.etcd/1/raft").expect("delete the empty log");
+    site.tool("mv", "lost m0.etcd/1/raft").expect("put the log back");
+    let _member = site.serve(0, &[]).await;
+    assert_eq!(value(&site, 0).await.as_deref(), Some("old"));
+}
+
+#[tokio::test]
+async fn no_restore_is_converted_beside_a_member_that_is_renamed_or_not_mounted() {
+    let Some(tool) = installed(&["etcdutl", "etcdctl"]) else { return };
+    let site = Site::new();
+    restore_numbered(&site).await;
+    put_restored(&site, tool, 0, 1);
+    site.tool("mv", "m0.etcd/1 m0.etcd/7").expect("rename it");
+    both_refuse(&site, "otherwise rename it to m0.etcd/1").await;
+    site.tool("mv", "m0.etcd/7 away").expect("unmount it");
+    symlink("../disk/1", site.place.path("m0.etcd/1")).expect("a link");
+    both_refuse(&site, "mount its disk").await;
+    assert!(site.place.path("m0.etcd/member/snap/db").is_file());
+}
+
+#[tokio::test]
+async fn a_copy_from_before_the_move_is_not_served_beside_member() {
+    let site = Site::new();
+    restore_numbered(&site).await;
+    site.tool("cp", "-a m0.etcd/1 copy").expect("copy the data");
+    site.serve(0, &[]).await.terminate().await;
+    site.tool("mv", "copy m0.etcd/1").expect("put the copy back");
+    both_refuse(&site, "more than one member").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
