@@ -358,7 +358,9 @@ impl MemberDir {
         if self.has_own_data() || self.has_etcd_data() {
             let root = self.root.display();
             let what = format!("the data directory {root} exists already and holds a member");
-            return Err(Fatal::new(what, "name another --data-dir, or move it away"));
+            let place = if self.has_arrived() { self.member() } else { self.root.clone() };
+            let remedy = format!("name another --data-dir, or move {} away", place.display());
+            return Err(Fatal::new(what, remedy));
         }
         let member = self.member();
         let missing: Vec<_> = member.ancestors().take_while(|dir| !dir.exists()).collect();
