@@ -82,6 +82,24 @@ pub(super) fn cluster_without_quorum(id: u64, witness: &Report) -> String {
     )
 }
 
+pub(super) fn empty_beside_etcd(id: u64, etcd: &Report) -> String {
+    format!(
+        "member {} has already been bootstrapped: {} is a real etcd of its cluster; stop all \
+         members, keep their data, and import each into a new directory with `metastore snapshot \
+         import`; to found an empty cluster instead, stop every etcd and start this member again",
+        name(id),
+        place(etcd)
+    )
+}
+
+pub(super) fn empty_beside_restored(url: &str) -> String {
+    format!(
+        "the cluster is forming: waiting for {url} (it has restored data: restore this member too; \
+         to found an empty cluster instead, stop that member, keep its data aside, and start this \
+         one again)"
+    )
+}
+
 pub(super) fn older_copy(id: u64, peer: u64, copied: &DurableState, known: &DurableState) -> Fatal {
     Fatal::new(
         format!(
@@ -120,7 +138,9 @@ pub(super) fn outranked(id: u64, mark: Mark) -> String {
 
 /// Describes a rival, and how it has parted from this member.
 fn two_sides(rival: &Report, own: &Report) -> String {
-    let parted = if rival.lineage.fits(&own.lineage) {
+    let parted = if rival.is_etcd() {
+        "split between metastore and a real etcd"
+    } else if rival.lineage.fits(&own.lineage) {
         "split by older copies of data directories"
     } else if rival.lineage.shares_founding(&own.lineage) {
         "split by a force"

@@ -47,7 +47,9 @@ impl Lifecycle {
         let is_awaited = |peer| survey.side_of(peer).all(fits) && survey.has_quorum(peer, None);
         let rivals = running.clone().filter(|peer| !fits(peer));
         if !running.clone().any(is_awaited) {
-            if let Some(rival) = rivals.clone().find(|rival| survey.has_quorum(rival, None)) {
+            // Beside an etcd the member stays up. A restart would forget it, just when it is stopped.
+            let is_working = |rival: &&Report| survey.has_quorum(rival, None) && !rival.is_etcd();
+            if let Some(rival) = rivals.clone().find(is_working) {
                 return effects.push(Effect::Refuse(
                     match rival.lineage.shares_origin(&own.lineage) {
                         true => advice::already_bootstrapped(self.options.id),
@@ -57,7 +59,11 @@ impl Lifecycle {
             }
             // A restore is meant to replace a cluster. An empty disk may be an accident.
             if let Some(rival) = rivals.clone().next().filter(|_| own.is_blank_founding()) {
-                self.withdraw(advice::cluster_without_quorum(self.options.id, rival), effects);
+                let why = match rival.is_etcd() {
+                    true => advice::empty_beside_etcd(self.options.id, rival),
+                    false => advice::cluster_without_quorum(self.options.id, rival),
+                };
+                self.withdraw(why, effects);
             }
         }
         if self.withdrawal.is_some() {
@@ -65,6 +71,15 @@ impl Lifecycle {
         }
         let needs_all = self.is_homeless() && !mutant!(FoundWithoutAll);
         if !running.clone().any(fits) {
+            // That founder may be restarting at the next survey. Who needs all waits for it anyway.
+            if let Some(url) = restored_founder(&own, survey) {
+                let why = advice::empty_beside_restored(&url);
+                return if needs_all {
+                    effects.push(Effect::Warn(why))
+                } else {
+                    self.withdraw(why, effects)
+                };
+            }
             if let Some(absent) = absent_founders(&own, survey, needs_all) {
                 let why = format!("the cluster is forming: waiting for {absent}");
                 return effects.push(Effect::Warn(why));
@@ -125,6 +140,9 @@ impl Lifecycle {
         let mut obstacle = None;
         for (id, url) in self.bootstrap.others() {
             match survey.answer(&url) {
+                Some(Ok(peer)) if peer.is_etcd() => {
+                    obstacle = Some(format!("member {id} at {url}: {}", silence(survey, &url)));
+                }
                 Some(Ok(Report { hello, list, .. })) if hello.member_id == id => {
                     self.bootstrap.hear(&url, Heard { hello: hello.clone(), list: list.clone() });
                 }
@@ -315,7 +333,22 @@ fn taken(id: u64, witness: &Report) -> Fatal {
 
 /// Returns why a URL gave no report of a member of a cluster.
 fn silence<'a>(survey: &'a Survey, url: &str) -> &'a str {
-    survey.answer(url).and_then(Result::err).map_or("it is starting", |failure| &failure.why)
+    match survey.answer(url) {
+        Some(Err(failure)) => &failure.why,
+        Some(Ok(peer)) if peer.is_etcd() => "a real etcd runs there, which cannot be a peer",
+        _ => "it is starting",
+    }
+}
+
+/// Returns the URL of a founder that waits with restored data, if this one has none. Its cluster id
+/// does not matter, because the restore may have been given another token.
+fn restored_founder(own: &Report, survey: &Survey) -> Option<String> {
+    let is_restored = |peer: &Report| {
+        peer.hello.cluster_id == 0 && peer.members().cluster_id != 0 && !peer.is_blank_founding()
+    };
+    let mut urls = entries(&own.members().members).map(|entry| entry.url);
+    let url = urls.find(|url| survey.answer(url).and_then(Result::ok).is_some_and(is_restored));
+    url.filter(|_| own.is_blank_founding())
 }
 
 /// Returns the founders that do not count and why, unless enough agree with this one: all of them
@@ -327,16 +360,8 @@ fn absent_founders(own: &Report, survey: &Survey, needs_all: bool) -> Option<Str
     let others = entries(&founders.members).filter(|entry| entry.id != own.hello.member_id);
     for ClusterEntry { id, url } in others {
         let peer = survey.answer(&url).and_then(Result::ok);
-        let why = match peer.filter(|peer| peer.members().cluster_id != 0) {
+        let why = match peer.filter(|peer| peer.members().cluster_id != 0 && !peer.is_etcd()) {
             None => silence(survey, &url),
-            // Whatever its cluster id: the restore may have been given another token.
-            Some(peer)
-                if peer.hello.cluster_id == 0
-                    && own.is_blank_founding()
-                    && !peer.is_blank_founding() =>
-            {
-                return Some(format!("{url} (it has restored data: restore this member too)"));
-            }
             Some(peer) if peer.members().cluster_id != founders.cluster_id => {
                 "cluster ID mismatch: compare --initial-cluster and its token"
             }

@@ -51,8 +51,9 @@ impl Lifecycle {
     ) -> Option<&'a Report> {
         let lists_one =
             |peer: &Report| peer.members().members.iter().any(|it| urls.contains(&it.peer_url));
-        let mut others =
-            survey.running(None).filter(|it| it.hello.cluster_id != own.hello.cluster_id);
+        let mut others = survey
+            .running(None)
+            .filter(|it| it.hello.cluster_id != own.hello.cluster_id && !it.is_etcd());
         let former = others.find(|peer| lists_one(peer) && survey.has_quorum(peer, None));
         former.filter(|_| self.heals() && own.members().origin.is_empty())
     }

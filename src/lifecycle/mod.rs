@@ -12,6 +12,7 @@
 //! then everyone that those know. Reports whose [`Lineage`]s fit together form a *side*. A side
 //! *has a quorum* if a majority of its voters has answered. Sides under one cluster id are *rivals*.
 //! Older copies that have gone on keep their lineage, so the [`TermHistory`] must fit too.
+//! Members of a real etcd form a side of their own.
 //!
 //! # Rules
 //!

@@ -164,9 +164,10 @@ impl Lifecycle {
 /// member does not prove that, because it may be a copy that somebody has forced or restored.
 ///
 /// After older copies, the members prove nothing either: a copy may have been put back on purpose, and
-/// may have served for long when leftovers of the larger cluster return.
+/// may have served for long when leftovers of the larger cluster return. A real etcd tells nothing
+/// of its founding.
 fn outranking(winner: &Report, loser: &Report) -> Option<Mark> {
-    if winner.lineage.fits(&loser.lineage) {
+    if winner.lineage.fits(&loser.lineage) || winner.is_etcd() {
         return None;
     }
     if winner.supersedes(loser) {

@@ -12,6 +12,9 @@ use crate::{
 /// Maximum number of URLs in a survey, because each report can name further ones.
 const MAX_URLS: usize = 128;
 
+/// Origin in the report of a real etcd. It is no hash, so no member of metastore is on that side.
+const ETCD_ORIGIN: &[u8] = b"real etcd";
+
 /// Answer of a member to a survey.
 #[derive(Debug, Clone)]
 pub struct Report {
@@ -32,6 +35,24 @@ impl Report {
         }
         let term_history = TermHistory::decode(&hello.term_history).unwrap_or_default();
         Self { hello, list, lineage, term_history }
+    }
+
+    /// Makes a report for the real etcd at `url` that lists these members.
+    pub fn of_etcd(url: &str, members: Members) -> Self {
+        let own = members.members.iter().find(|it| it.peer_urls().iter().any(|own| own == url));
+        let hello = FoundingHello {
+            member_id: own.map_or(0, |own| own.id),
+            cluster_id: members.cluster_id,
+            // An etcd never withdraws.
+            incarnation: 1,
+            members: Some(Members { origin: ETCD_ORIGIN.into(), ..members }),
+            ..FoundingHello::default()
+        };
+        Self::new(hello, None)
+    }
+
+    pub(super) fn is_etcd(&self) -> bool {
+        self.members().origin == ETCD_ORIGIN
     }
 
     pub(super) fn members(&self) -> &Members {
@@ -141,9 +162,9 @@ impl Survey {
         self.0.get(url).map(Result::as_ref)
     }
 
-    /// Returns the report from a URL, if it comes from a member of a cluster.
+    /// Returns the report from a URL, if it comes from a member of a cluster that could be joined.
     pub(super) fn running_at(&self, url: &str) -> Option<&Report> {
-        self.answer(url)?.ok().filter(|report| report.hello.cluster_id != 0)
+        self.answer(url)?.ok().filter(|report| report.hello.cluster_id != 0 && !report.is_etcd())
     }
 
     /// Returns the reports of the members of this cluster, or of any cluster.

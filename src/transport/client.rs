@@ -13,6 +13,7 @@ use reqwest::{Client, RequestBuilder, Response, redirect, retry};
 
 use super::{
     directory::Directory,
+    etcd_peer,
     headers::{self, CLUSTER},
 };
 use crate::{
@@ -168,6 +169,15 @@ impl PeerClient {
         let request = request.header(CLUSTER, own.identity().cluster_id);
         let request = request.header(headers::FROM, own.identity().member_id);
         answer(headers::with_urls(request, own.announced_urls()), None).await
+    }
+
+    /// Returns the cluster of the peer, if that is a real etcd and answers within two seconds.
+    pub(crate) async fn etcd_members(&self, url: &str) -> Option<Members> {
+        let request = self.http.get(format!("{url}/members")).timeout(QUESTION_TIMEOUT);
+        let response = request.send().await.ok()?;
+        let cluster_id = etcd_peer::cluster_id(response.headers())?;
+        let json = read(response, etcd_peer::MAX_MEMBERS_BYTES).await.ok()?;
+        etcd_peer::decode_members(cluster_id, &json)
     }
 
     /// Returns the peer's `--cluster` list.

@@ -43,7 +43,7 @@ const DURABLE_STATE: &str = "x-metastore-promises";
 pub(super) const SILENCE: &str = "x-metastore-silence-ms";
 
 /// Maximum length of a peer URL in a header, in bytes.
-const MAX_URL_BYTES: usize = 1024;
+pub(super) const MAX_URL_BYTES: usize = 1024;
 
 /// Protocols of members that send no protocol header.
 const UNSAID: Versions = Versions::new(1, 1);

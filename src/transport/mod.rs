@@ -18,6 +18,7 @@
 mod batches;
 pub mod client;
 pub mod directory;
+mod etcd_peer;
 mod forward_queue;
 mod forward_stream;
 mod forwarder;
@@ -51,6 +52,7 @@ use crate::{
 pub use client::{CallError, ForwardError, PeerClient};
 pub(crate) use directory::KnownUrls;
 pub use directory::{Directory, Verdict};
+pub(crate) use etcd_peer::JsonMember;
 pub(crate) use forward_stream::OUTCOME_TOO_LARGE;
 pub use forwarder::Forwarder;
 pub use inbox::{Inbox, Mailbox, Refused};

@@ -36,6 +36,7 @@ use super::{
     Dismissal, Joined, PeerService, Timing, batches,
     client::{CallError, PeerClient},
     directory::{Directory, Verdict},
+    etcd_peer,
     forward_stream::{self, MAX_FORWARD_BYTES},
     frame::{self, FrameReader, MAX_FRAME_BYTES},
     headers::{self, CLUSTER, Caller, durable_state_header},
@@ -274,6 +275,9 @@ impl Server {
     /// Passes on the URLs that a caller announces. A survey names no receiver and so cannot be
     /// admitted, but these are only hints.
     fn note_announcement(&self, headers: &HeaderMap, origin: Option<&Origin>) {
+        if let Some((cluster_id, url)) = etcd_peer::caller(headers) {
+            return self.service.called(cluster_id, url);
+        }
         let urls = Vec::from_iter(headers::urls_seen_from(headers, origin));
         let Some(first) = urls.first() else { return };
         let Ok(cluster_id) = headers::number(headers, CLUSTER) else { return };

@@ -6,6 +6,7 @@
 
 mod actions;
 mod admission;
+mod beside_etcd;
 mod healing;
 mod older_copies;
 mod raft;
@@ -204,6 +205,20 @@ fn wiped_founders_found_nothing_if_an_added_member_calls_in_time() {
         assert_eq!(has_founded, caller_wait == 0, "{wiped} wiped founders");
         check(&world);
     }
+}
+
+#[test]
+fn empty_founders_remember_a_restored_one_while_it_restarts() {
+    let mut world = empty((3, 3, false));
+    assert!(world.act(Action::Restore, 2));
+    assert!(world.act(Action::Start, 0) && world.act(Action::Start, 1));
+    assert!(world.act(Action::Stop, 2));
+    world.settle();
+    assert!(world.data(0).is_none() && world.data(1).is_none());
+
+    assert!(world.act(Action::Start, 2) && world.act(Action::Restore, 0));
+    world.settle();
+    assert!(world.serves(0) && world.serves(2));
 }
 
 #[test]

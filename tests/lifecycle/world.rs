@@ -163,6 +163,8 @@ pub struct Machine {
     pub process: Option<Process>,
     /// Copy of the disk, with the flags of its time.
     pub copy: Option<(Options, Disk)>,
+    /// Whether a member of the etcd cluster runs in place of a process. No partition cuts it off.
+    pub runs_etcd: bool,
     /// Side of a network partition.
     pub is_cut_off: bool,
     /// Number of durable steps after which the process crashes, once.
@@ -255,6 +257,7 @@ impl World {
                 disk: Disk::default(),
                 process: None,
                 copy: None,
+                runs_etcd: false,
                 is_cut_off: false,
                 fuse: None,
                 has_crashed: false,
@@ -347,6 +350,12 @@ impl World {
         if process.surveys == self.caller_wait {
             self.deliver(at, Event::CallersAwaited);
         }
+        // An etcd keeps calling the members that it misses, but may be too late for a first survey.
+        for peer in self.all() {
+            if self.machines[peer].runs_etcd && self.process_mut(at).surveys > 0 {
+                self.deliver(at, Event::Called(CLUSTER, url(peer)));
+            }
+        }
         self.process_mut(at).surveys += 1;
         let mut survey = Survey::default();
         loop {
@@ -357,7 +366,9 @@ impl World {
             for peer_url in urls {
                 let peer = machine_at(&peer_url);
                 let mut answer = Err(Unanswered { why: "down".to_owned(), is_stranger: false });
-                if self.reaches(at, peer) {
+                if self.machines[peer].runs_etcd {
+                    answer = Ok(Report::of_etcd(&peer_url, self.imported.clone()));
+                } else if self.reaches(at, peer) {
                     if let Some(cluster_id) = caller {
                         self.deliver(peer, Event::Called(cluster_id, url(at)));
                     }

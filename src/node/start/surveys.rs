@@ -131,6 +131,10 @@ impl Surveyor {
                 Err(refusal @ CallError::Refused { status: 400, .. }) if !is_https(url) => {
                     self.hello(&url.replacen("http", "https", 1)).await.map_err(|_| refusal)?
                 }
+                Err(refusal @ CallError::Refused { status: 404, .. }) => {
+                    let members = self.parts.client.etcd_members(url).await.ok_or(refusal)?;
+                    return Ok(Report::of_etcd(url, members));
+                }
                 answer => answer?,
             };
             // Only founders that wait for all others compare their lists.

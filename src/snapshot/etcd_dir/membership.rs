@@ -7,14 +7,10 @@
 use std::{collections::BTreeMap, fs, path::Path};
 
 use prost::Message;
-use serde::Deserialize;
 use serde_json::Value;
 
 use super::wal::{ConfState, Snapshot, Wal};
-use crate::{
-    config::member_urls,
-    proto::{Member, split_urls},
-};
+use crate::{proto::Member, transport::JsonMember};
 
 /// Content of a file `*.snap`.
 #[derive(Message)]
@@ -38,21 +34,6 @@ struct RaftSnapshot {
 struct SnapshotMetadata {
     #[prost(message, optional, tag = "1")]
     conf_state: Option<ConfState>,
-}
-
-/// Member as etcd stores it.
-#[derive(Deserialize)]
-struct StoredMember {
-    #[serde(default)]
-    id: u64,
-    #[serde(default)]
-    name: String,
-    #[serde(rename = "peerURLs")]
-    peer_urls: Vec<String>,
-    #[serde(default, rename = "clientURLs")]
-    client_urls: Vec<String>,
-    #[serde(default, rename = "isLearner")]
-    is_learner: bool,
 }
 
 /// Returns the present members. `listed` are those of the bucket, and `snap_dir` has etcd's files
@@ -111,19 +92,7 @@ fn from_v2_store(store: &Value, id: u64) -> Result<Member, String> {
 
 /// Decodes a member from etcd's JSON.
 pub(super) fn decode(json: &[u8]) -> Result<Member, String> {
-    let stored: StoredMember = serde_json::from_slice(json).map_err(|cause| cause.to_string())?;
-    let (peer_url, more_peer_urls) = split_urls(&member_urls(&stored.peer_urls)?);
-    let (client_url, more_client_urls) = split_urls(&stored.client_urls);
-    Ok(Member {
-        id: stored.id,
-        name: stored.name,
-        learner: stored.is_learner,
-        peer_url,
-        more_peer_urls,
-        client_url,
-        more_client_urls,
-        ..Member::default()
-    })
+    serde_json::from_slice::<JsonMember>(json).map_err(|cause| cause.to_string())?.into_member()
 }
 
 #[cfg(test)]

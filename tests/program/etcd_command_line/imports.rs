@@ -6,6 +6,7 @@ use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
+use reqwest::Method;
 use serde_json::{Value, json};
 
 use crate::etcd_command_line::{
@@ -140,4 +141,51 @@ async fn members_of_before_a_restore_stay_dead_and_absent_ones_stay_members() {
     let _imported = started.map(|member| start_imported(&site, member));
     site.ready(0).await;
     assert_eq!((before.len(), identities().await), (3, before));
+}
+
+#[tokio::test]
+async fn empty_founders_wait_beside_an_etcd_of_their_cluster() {
+    let Some(_) = installed(&["etcd"]) else { return };
+    let site = Site::new();
+    let mut etcds = start_etcds(&site, &[0, 1, 2]).await;
+    etcds.truncate(1);
+    let list = site.cluster(3);
+    let _empty = [1, 2].map(|at| site.start(at, &[&list, &format!("--data-dir=none-{at}")]));
+    for member in [1, 2] {
+        site.logged(member, &format!("{} is a real etcd of its cluster", site.peer_url(0))).await;
+        assert!(!site.log(member).contains("founded cluster"), "{}", site.log(member));
+    }
+}
+
+/// The founder lists only itself, as with kubeadm, so only the calls of the etcds show them.
+#[tokio::test]
+async fn a_sole_founder_acknowledges_nothing_while_the_etcds_of_its_cluster_have_a_quorum() {
+    let Some(_) = installed(&["etcd"]) else { return };
+    let site = Site::new();
+    let mut etcds = Vec::new();
+    for member in 0..3 {
+        let state = if member == 0 { "new" } else { "existing" };
+        if member > 0 {
+            let added = json!({"peerURLs": [site.peer_url(member)]});
+            site.call(0, "cluster/member/add", added).await;
+        }
+        if member == 2 {
+            // The joining etcd may ask this member, so it must have applied the addition.
+            etcdctl(&site, 1, "get key");
+        }
+        let mut command = Command::new("etcd");
+        command.args(site.flags(member)).arg(site.cluster(member + 1)).args(QUICK);
+        command.args(["--strict-reconfig-check=false", "--initial-cluster-state", state]);
+        command.current_dir(site.place.path(""));
+        etcds.push(site.place.start(&format!("log-etcd-{member}"), command));
+        wait_for(&site.endpoint(member), "/health").await;
+    }
+    drop(etcds.remove(0));
+    let _empty = site.start(0, &[&site.cluster(1), "--data-dir=none"]);
+    site.logged(0, "a real etcd").await;
+    eventually("a put is refused", async || {
+        let answer = site.endpoint(0).request(Method::PUT, "/key", "value").await.ok()?;
+        (answer.status == 503).then_some(())
+    })
+    .await;
 }

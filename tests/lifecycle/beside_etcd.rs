@@ -1,0 +1,78 @@
+//! A move from etcd that is half done: each machine runs etcd, nothing, an import or an empty member.
+
+use super::{Action, World, empty, grown, healing::healing, traced};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Role {
+    Etcd,
+    Down,
+    Imported,
+    Empty,
+}
+
+/// Returns every way to give each machine a role.
+fn assignments(machines: usize) -> impl Iterator<Item = Vec<Role>> {
+    let roles = [Role::Etcd, Role::Down, Role::Imported, Role::Empty];
+    // Two bits of the number choose the role of each machine.
+    let assign =
+        move |number: usize| (0..machines).map(|at| roles[(number >> (2 * at)) & 3]).collect();
+    (0..1 << (2 * machines)).map(assign)
+}
+
+/// Starts or stops the etcds.
+fn run_etcds(world: &mut World, roles: &[Role], runs: bool) {
+    for (machine, role) in world.machines.iter_mut().zip(roles) {
+        machine.runs_etcd = runs && *role == Role::Etcd;
+    }
+    world.settle();
+}
+
+fn try_roles(mut world: World, roles: &[Role], is_etcd_first: bool) {
+    let with = |role: Role| (0..roles.len()).filter(move |at| roles[*at] == role);
+    let has_majority = |role: Role| with(role).count() > roles.len() / 2;
+    run_etcds(&mut world, roles, is_etcd_first);
+    with(Role::Imported).for_each(|at| assert!(world.act(Action::Import, at)));
+    with(Role::Empty).for_each(|at| assert!(world.act(Action::Start, at)));
+    world.settle();
+    let served: Vec<_> = world.all().filter(|at| world.serves(*at)).collect();
+
+    run_etcds(&mut world, roles, true);
+    if has_majority(Role::Etcd) {
+        assert!(world.all().all(|at| !world.serves(at)), "rule 1: both sides acknowledge writes");
+    } else {
+        assert!(served.iter().all(|at| world.serves(*at)), "rule 2: a leftover etcd blocks");
+    }
+
+    // Members that have met an etcd must remember it, and those that it has stopped must go on.
+    run_etcds(&mut world, roles, false);
+    assert!(served.iter().all(|at| world.serves(*at)), "a doubt outlasts the etcds");
+    // A sole founder asks nobody, so the manual lists its empty store as a loss.
+    if world.founders.members.len() == 1 && roles[0] == Role::Empty {
+        return;
+    }
+    if has_majority(Role::Imported) {
+        assert!(with(Role::Imported).any(|at| world.takes_part(at)), "the import does not start");
+    } else if is_etcd_first && roles.contains(&Role::Etcd) {
+        assert!(with(Role::Empty).all(|at| world.data(at).is_none()), "an empty store is founded");
+    }
+}
+
+#[test]
+fn the_rules_hold_for_every_mix_with_members_of_etcd() {
+    let shapes = [(3, 3, false), (3, 1, false), (5, 3, false)];
+    for (shape, heals) in shapes.into_iter().flat_map(|shape| [(shape, false), (shape, true)]) {
+        let mut world = if heals { healing(shape) } else { empty(shape) };
+        world.imported = grown(empty(shape)).imported;
+        world.caller_wait = 2;
+        for roles in assignments(world.machines.len()) {
+            for is_etcd_first in [true, false] {
+                traced(|trace| {
+                    let case =
+                        format!("{shape:?} {roles:?} heals {heals} etcd first {is_etcd_first}");
+                    trace.borrow_mut().push(case);
+                    try_roles(world.clone(), &roles, is_etcd_first);
+                });
+            }
+        }
+    }
+}
