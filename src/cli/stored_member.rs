@@ -72,7 +72,8 @@ fn check_names_no_cluster(config: &Config) -> Result<(), Fatal> {
     let member = config.data_dir.join(MEMBER);
     Err(Fatal::new(
         format!("{} holds restored data, with ids and members of their own", member.display()),
-        "to serve them, start once without --id, --cluster and --auto-replace; otherwise move them away",
+        "to serve them, drop --id and --cluster, and start once without --auto-replace; otherwise \
+         move them away",
     ))
 }
 

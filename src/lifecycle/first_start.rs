@@ -45,11 +45,9 @@ impl Lifecycle {
 
         // A leftover member is no obstacle to a founder whose own side works.
         let is_awaited = |peer| survey.side_of(peer).all(fits) && survey.has_quorum(peer, None);
-        let rivals = running.clone().filter(|peer| !fits(peer));
+        let rivals = running.clone().filter(|peer| !fits(peer) && !peer.is_etcd());
         if !running.clone().any(is_awaited) {
-            // Beside an etcd the member stays up. A restart would forget it, just when it is stopped.
-            let is_working = |rival: &&Report| survey.has_quorum(rival, None) && !rival.is_etcd();
-            if let Some(rival) = rivals.clone().find(is_working) {
+            if let Some(rival) = rivals.clone().find(|rival| survey.has_quorum(rival, None)) {
                 return effects.push(Effect::Refuse(
                     match rival.lineage.shares_origin(&own.lineage) {
                         true => advice::already_bootstrapped(self.options.id),
@@ -59,11 +57,13 @@ impl Lifecycle {
             }
             // A restore is meant to replace a cluster. An empty disk may be an accident.
             if let Some(rival) = rivals.clone().next().filter(|_| own.is_blank_founding()) {
-                let why = match rival.is_etcd() {
-                    true => advice::empty_beside_etcd(self.options.id, rival),
-                    false => advice::cluster_without_quorum(self.options.id, rival),
-                };
-                self.withdraw(why, effects);
+                self.withdraw(advice::cluster_without_quorum(self.options.id, rival), effects);
+            }
+            // An etcd counts with any cluster id, because the flags may list a cluster that has grown.
+            // The member stays up: after a restart it would found as soon as the etcds are stopped.
+            let etcd = survey.running(None).find(|peer| peer.is_etcd());
+            if let Some(etcd) = etcd.filter(|_| own.is_blank_founding()) {
+                self.withdraw(advice::empty_beside_etcd(self.options.id, etcd), effects);
             }
         }
         if self.withdrawal.is_some() {
@@ -71,14 +71,9 @@ impl Lifecycle {
         }
         let needs_all = self.is_homeless() && !mutant!(FoundWithoutAll);
         if !running.clone().any(fits) {
-            // That founder may be restarting at the next survey. Who needs all waits for it anyway.
+            // That founder may be restarting at the next survey.
             if let Some(url) = restored_founder(&own, survey) {
-                let why = advice::empty_beside_restored(&url);
-                return if needs_all {
-                    effects.push(Effect::Warn(why))
-                } else {
-                    self.withdraw(why, effects)
-                };
+                return self.withdraw(advice::empty_beside_restored(&url), effects);
             }
             if let Some(absent) = absent_founders(&own, survey, needs_all) {
                 let why = format!("the cluster is forming: waiting for {absent}");

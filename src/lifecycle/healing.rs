@@ -101,6 +101,8 @@ impl Lifecycle {
         let Some(witness) = witnesses.first() else { return self.may_go_on_alone(effects) };
         // Its witness may be down at the next survey, but the cluster is known to exist.
         self.options.plan = Plan::Join;
+        // A member without data withdraws only from a founding.
+        self.withdrawal = None;
         if !has_quorum {
             effects.push(Effect::Warn(advice::no_quorum_to_join(witness, survey, self.damage())));
         } else if let Some(rival) = witnesses.iter().find(|peer| !peer.is_on_side_of(witness)) {

@@ -244,7 +244,7 @@ impl Lifecycle {
         let mut urls = self.listed_urls();
         urls.extend(flags.chain(contacts).chain(self.callers.iter().cloned()));
         for report in survey.running(self.cluster_id().filter(|_| !self.heals())) {
-            urls.extend(report.members().members.iter().flat_map(Member::peer_urls));
+            urls.extend(report.listed_urls());
         }
         // A report can end this member. So in a cluster with TLS it must come with a certificate.
         let listed = match &self.options.applicant {

@@ -62,8 +62,7 @@ impl Lifecycle {
         if let Some(refusal) = self.check_older_copy(survey, effects) {
             return effects.push(Effect::Refuse(refusal));
         }
-        let working =
-            peers.filter(|peer| !peer.is_on_side_of(&own) && survey.has_quorum(peer, None));
+        let working = peers.filter(|peer| peer.is_rival_of(&own) && survey.has_quorum(peer, None));
         let accident = self.is_founded_by_accident(&own, survey).then_some(Mark::FoundedTwice);
         if let Some(mark) =
             working.filter_map(|rival| outranking(rival, &own)).chain(accident).max()
@@ -126,7 +125,7 @@ impl Lifecycle {
     /// Doubts while a rival has a quorum, unless this side outranks it. Also doubts while another
     /// working cluster lists this member, because its clients would read the wrong data here.
     fn review_rivals(&mut self, own: &Report, survey: &Survey, effects: &mut Vec<Effect>) {
-        let mut rivals = survey.running(self.cluster_id()).filter(|peer| !peer.is_on_side_of(own));
+        let mut rivals = survey.running(self.cluster_id()).filter(|peer| peer.is_rival_of(own));
         let has_quorum = survey.has_quorum(own, Some(own)) || mutant!(ServeBesideRival);
         let threat = rivals.clone().find(|rival| {
             (survey.has_quorum(rival, None) || mutant!(YieldWithoutQuorum))
@@ -164,15 +163,19 @@ impl Lifecycle {
 /// member does not prove that, because it may be a copy that somebody has forced or restored.
 ///
 /// After older copies, the members prove nothing either: a copy may have been put back on purpose, and
-/// may have served for long when leftovers of the larger cluster return. A real etcd tells nothing
-/// of its founding.
+/// may have served for long when leftovers of the larger cluster return.
 fn outranking(winner: &Report, loser: &Report) -> Option<Mark> {
-    if winner.lineage.fits(&loser.lineage) || winner.is_etcd() {
+    if winner.lineage.fits(&loser.lineage) {
         return None;
     }
     if winner.supersedes(loser) {
         return Some(Mark::Superseded(winner.lineage.fork()));
     }
-    let is_established = !winner.is_blank_founding() && winner.members().members.len() > 1;
+    // An etcd does not tell its origin. While it has only the founders, it may be the accident itself.
+    let may_be_blank = match winner.is_etcd() {
+        true => winner.listed_urls() == loser.listed_urls(),
+        false => winner.is_blank_founding(),
+    };
+    let is_established = !may_be_blank && winner.members().members.len() > 1;
     (is_established && loser.is_blank_founding()).then_some(Mark::FoundedTwice)
 }

@@ -1,6 +1,9 @@
 //! Survey: the reports of all members that one member can reach, and the sides that they form.
 
-use std::{collections::BTreeMap, sync::LazyLock};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::LazyLock,
+};
 
 use super::{Forks, Lineage};
 use crate::{
@@ -123,6 +126,17 @@ impl Report {
     /// Returns whether a leader has all entries that this member has committed, as far as that shows.
     pub(super) fn may_follow(&self, leader: &Self) -> bool {
         self.term_history.may_follow(&leader.term_history)
+    }
+
+    /// Returns whether a member with the same cluster id competes with `own`. An etcd whose list shares
+    /// no URL with `own` does not: it is a new cluster on the machine of a founder that was removed.
+    pub(super) fn is_rival_of(&self, own: &Self) -> bool {
+        let is_unrelated = self.is_etcd() && self.listed_urls().is_disjoint(&own.listed_urls());
+        !self.is_on_side_of(own) && !is_unrelated
+    }
+
+    pub(super) fn listed_urls(&self) -> BTreeSet<String> {
+        self.members().members.iter().flat_map(Member::peer_urls).collect()
     }
 
     pub(super) fn is_on_side_of(&self, other: &Self) -> bool {

@@ -31,8 +31,8 @@ fn try_roles(mut world: World, roles: &[Role], is_etcd_first: bool) {
     let with = |role: Role| (0..roles.len()).filter(move |at| roles[*at] == role);
     let has_majority = |role: Role| with(role).count() > roles.len() / 2;
     run_etcds(&mut world, roles, is_etcd_first);
-    with(Role::Imported).for_each(|at| assert!(world.act(Action::Import, at)));
     with(Role::Empty).for_each(|at| assert!(world.act(Action::Start, at)));
+    with(Role::Imported).for_each(|at| assert!(world.act(Action::Import, at)));
     world.settle();
     let served: Vec<_> = world.all().filter(|at| world.serves(*at)).collect();
 
@@ -43,15 +43,25 @@ fn try_roles(mut world: World, roles: &[Role], is_etcd_first: bool) {
         assert!(served.iter().all(|at| world.serves(*at)), "rule 2: a leftover etcd blocks");
     }
 
-    // Members that have met an etcd must remember it, and those that it has stopped must go on.
+    // Members that have met an etcd must remember it. Only an empty store can have served beside their quorum.
     run_etcds(&mut world, roles, false);
-    assert!(served.iter().all(|at| world.serves(*at)), "a doubt outlasts the etcds");
+    for at in served {
+        assert_eq!(
+            world.serves(at),
+            !has_majority(Role::Etcd),
+            "{at} after the etcds have stopped"
+        );
+    }
     // A sole founder asks nobody, so the manual lists its empty store as a loss.
     if world.founders.members.len() == 1 && roles[0] == Role::Empty {
         return;
     }
     if has_majority(Role::Imported) {
         assert!(with(Role::Imported).any(|at| world.takes_part(at)), "the import does not start");
+        for at in with(Role::Empty) {
+            let is_stuck = world.heals() && world.lifecycle(at).doubt().is_some();
+            assert!(!is_stuck, "{at} does not heal");
+        }
     } else if is_etcd_first && roles.contains(&Role::Etcd) {
         assert!(with(Role::Empty).all(|at| world.data(at).is_none()), "an empty store is founded");
     }
@@ -75,4 +85,18 @@ fn the_rules_hold_for_every_mix_with_members_of_etcd() {
             }
         }
     }
+}
+
+#[test]
+fn a_lone_etcd_stops_a_cluster_only_while_it_runs_at_a_listed_url() {
+    let roles = [Role::Etcd, Role::Down, Role::Down];
+    let mut world = grown(empty((3, 1, false)));
+    world.imported = world.founders.clone();
+    assert!(world.act(Action::Stop, 0));
+    run_etcds(&mut world, &roles, true);
+    assert!(!world.serves(1) && !world.serves(2));
+    run_etcds(&mut world, &roles, false);
+    assert!(world.act(Action::Remove, 0));
+    run_etcds(&mut world, &roles, true);
+    assert!(world.serves(1) && world.serves(2));
 }

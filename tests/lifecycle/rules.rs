@@ -24,7 +24,9 @@ impl World {
                     |other| self.data(other).is_some_and(|it| !Self::are_allies(data, it));
                 let mut rivals =
                     self.all().filter(|other| self.reaches(at, *other) && is_rival(*other));
-                let has_quorum = rivals.any(|rival| self.has_quorum(rival, |_| true));
+                let etcds = self.machines.iter().filter(|machine| machine.runs_etcd).count();
+                let has_quorum = etcds > self.imported.members.len() / 2
+                    || rivals.any(|rival| self.has_quorum(rival, |_| true));
                 return assert!(has_quorum, "rule 2: {at} gives up for a side without a quorum");
             }
             Effect::Leave => {

@@ -150,7 +150,13 @@ async fn empty_founders_wait_beside_an_etcd_of_their_cluster() {
     let mut etcds = start_etcds(&site, &[0, 1, 2]).await;
     etcds.truncate(1);
     let list = site.cluster(3);
-    let _empty = [1, 2].map(|at| site.start(at, &[&list, &format!("--data-dir=none-{at}")]));
+    let joining = [&list, "--data-dir=none-1", "--initial-cluster-state=existing"];
+    site.refuses(1, &joining, "import each").await;
+    // Another token gives another cluster id, as the list of a cluster that has grown does.
+    let _empty = [
+        site.start(1, &[&list, "--data-dir=none-1"]),
+        site.start(2, &[&list, "--data-dir=none-2", "--initial-cluster-token=other"]),
+    ];
     for member in [1, 2] {
         site.logged(member, &format!("{} is a real etcd of its cluster", site.peer_url(0))).await;
         assert!(!site.log(member).contains("founded cluster"), "{}", site.log(member));
@@ -182,7 +188,9 @@ async fn a_sole_founder_acknowledges_nothing_while_the_etcds_of_its_cluster_have
     }
     drop(etcds.remove(0));
     let _empty = site.start(0, &[&site.cluster(1), "--data-dir=none"]);
-    site.logged(0, "a real etcd").await;
+    // A call may arrive before the founding, or after it.
+    let causes = ["is a real etcd", "the cluster was founded twice"];
+    eventually("a cause", async || causes.iter().find(|it| site.log(0).contains(**it))).await;
     eventually("a put is refused", async || {
         let answer = site.endpoint(0).request(Method::PUT, "/key", "value").await.ok()?;
         (answer.status == 503).then_some(())

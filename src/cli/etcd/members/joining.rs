@@ -10,7 +10,7 @@ use crate::{
     error::Fatal,
     net::tls,
     proto::{FoundingHello, Member, Members},
-    transport::PeerClient,
+    transport::{CallError, PeerClient},
 };
 
 /// Maximum time to connect to a member of the running cluster.
@@ -46,6 +46,8 @@ async fn ask(client: &PeerClient, listed: &Initial) -> Result<Initial, Fatal> {
     let mut failures = Vec::new();
     let mut mismatch = None;
     let mut bound = None;
+    let mut remedy =
+        "list the running members in --initial-cluster, or write --initial-cluster-state=new";
     for url in others.flat_map(Member::peer_urls) {
         let answer = client.hello(&url).await;
         match answer.map(|hello| running_members(hello, &url)) {
@@ -56,6 +58,12 @@ async fn ask(client: &PeerClient, listed: &Initial) -> Result<Initial, Fatal> {
                 Err(why) => mismatch = Some(format!("error validating peerURLs of {url}: {why}")),
             },
             Ok(None) => failures.push(format!("{url} belongs to no cluster yet")),
+            Err(CallError::Refused { status: 404, .. })
+                if client.etcd_members(&url).await.is_some() =>
+            {
+                failures.push(format!("{url} is a real etcd, which cannot be a peer"));
+                remedy = "stop all members, and import each with `metastore snapshot import`";
+            }
             Err(error) => failures.push(format!("{url}: {error}")),
         }
     }
@@ -63,7 +71,7 @@ async fn ask(client: &PeerClient, listed: &Initial) -> Result<Initial, Fatal> {
         Some(what) => Fatal::new(what, "run `etcdctl member add`, and use the variables it prints"),
         None => Fatal::new(
             format!("cannot fetch cluster info from peer urls [{}]", failures.join("; ")),
-            "list the running members in --initial-cluster, or write --initial-cluster-state=new",
+            remedy,
         ),
     })
 }
