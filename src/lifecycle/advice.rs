@@ -11,7 +11,7 @@ const REPLACE: &str = "remove it from the cluster and add it again under a new i
 
 /// Way for a member in doubt to the other side.
 const CHANGE_SIDES: &str = "to let it join the other side, remove its id there if it is listed, and \
-    add it under a new id, with another directory";
+    add it under a new id, with another directory (but if that side is a real etcd, import its members)";
 
 /// Ways to read the data of a member in doubt.
 const KEEP: &str = "keep its data directory, which may hold writes that the others lack (stale \

@@ -59,9 +59,8 @@ impl Lifecycle {
             if let Some(rival) = rivals.clone().next().filter(|_| own.is_blank_founding()) {
                 self.withdraw(advice::cluster_without_quorum(self.options.id, rival), effects);
             }
-            // An etcd counts with any cluster id, because the flags may list a cluster that has grown.
             // The member stays up: after a restart it would found as soon as the etcds are stopped.
-            let etcd = survey.running(None).find(|peer| peer.is_etcd());
+            let etcd = self.etcd_of_cluster(founders, survey);
             if let Some(etcd) = etcd.filter(|_| own.is_blank_founding()) {
                 self.withdraw(advice::empty_beside_etcd(self.options.id, etcd), effects);
             }
@@ -93,6 +92,16 @@ impl Lifecycle {
             ));
         }
         self.run(effects);
+    }
+
+    /// Returns a real etcd with the founders' cluster id. Flags that list a grown cluster give another
+    /// id, so an etcd also counts if it and this member list each other.
+    fn etcd_of_cluster<'a>(&self, founders: &Members, survey: &'a Survey) -> Option<&'a Report> {
+        let own_urls = self.own_urls();
+        let listed = entries(&founders.members).filter_map(|entry| survey.answer(&entry.url)?.ok());
+        let mutual =
+            listed.filter(|peer| peer.listed_urls().iter().any(|url| own_urls.contains(url)));
+        survey.running(Some(founders.cluster_id)).chain(mutual).find(|peer| peer.is_etcd())
     }
 
     /// Takes the next steps of the [`Bootstrap`](super::bootstrap::Bootstrap).
@@ -195,7 +204,11 @@ impl Lifecycle {
             self.renew(effects);
         }
         let id = self.options.id;
-        let listed = self.listed_reports(survey);
+        let mut listed = self.listed_reports(survey);
+        // A sole founder that heals itself knows its cluster only by the calls.
+        if listed.is_empty() {
+            listed.extend(self.caller_reports(survey));
+        }
         let hosts = listed.iter().filter(|(_, peer)| {
             machine::member(peer.members(), id).is_some() && !self.is_known_otherwise(peer, survey)
         });
@@ -275,6 +288,11 @@ impl Lifecycle {
         let listed = self.options.listed.iter().chain(&self.contacts);
         let others = listed.filter(|entry| entry.id != self.options.id);
         others.filter_map(|it| Some((it.url.clone(), survey.running_at(&it.url)?))).collect()
+    }
+
+    /// Returns the reports of the callers that are members of a cluster, with their URLs.
+    pub(super) fn caller_reports<'a>(&self, survey: &'a Survey) -> Vec<(String, &'a Report)> {
+        self.callers.iter().filter_map(|url| Some((url.clone(), survey.running_at(url)?))).collect()
     }
 
     /// Returns whether a peer's side has had this member's id with other data, or has removed it.

@@ -116,8 +116,8 @@ impl Lifecycle {
     /// Returns the reports of members whose cluster may be this member's: it lists them, or they
     /// have called it.
     fn witnesses<'a>(&self, survey: &'a Survey) -> Vec<&'a Report> {
-        let callers = self.callers.iter().filter_map(|url| survey.running_at(url));
-        self.listed_reports(survey).into_iter().map(|(_, peer)| peer).chain(callers).collect()
+        let reports = self.listed_reports(survey).into_iter().chain(self.caller_reports(survey));
+        reports.map(|(_, peer)| peer).collect()
     }
 
     /// Returns whether a peer's side waits for this member under its present id and plan.

@@ -53,13 +53,13 @@ fn try_roles(mut world: World, roles: &[Role], is_etcd_first: bool) {
         );
     }
     // A sole founder asks nobody, so the manual lists its empty store as a loss.
-    if world.founders.members.len() == 1 && roles[0] == Role::Empty {
+    if world.founders.members.len() == 1 && roles[0] == Role::Empty && !world.heals() {
         return;
     }
     if has_majority(Role::Imported) {
         assert!(with(Role::Imported).any(|at| world.takes_part(at)), "the import does not start");
         for at in with(Role::Empty) {
-            let is_stuck = world.heals() && world.lifecycle(at).doubt().is_some();
+            let is_stuck = world.heals() && !world.takes_part(at);
             assert!(!is_stuck, "{at} does not heal");
         }
     } else if is_etcd_first && roles.contains(&Role::Etcd) {
@@ -98,5 +98,16 @@ fn a_lone_etcd_stops_a_cluster_only_while_it_runs_at_a_listed_url() {
     run_etcds(&mut world, &roles, false);
     assert!(world.act(Action::Remove, 0));
     run_etcds(&mut world, &roles, true);
+    assert!(world.serves(1) && world.serves(2));
+}
+
+#[test]
+fn an_etcd_of_another_cluster_at_a_founders_url_does_not_block_the_others() {
+    let mut world = empty((3, 3, false));
+    world.imported.cluster_id += 1;
+    world.imported.members.truncate(1);
+    run_etcds(&mut world, &[Role::Etcd], true);
+    assert!(world.act(Action::Start, 1) && world.act(Action::Start, 2));
+    world.settle();
     assert!(world.serves(1) && world.serves(2));
 }

@@ -353,7 +353,7 @@ impl World {
         // An etcd keeps calling the members that it misses, but may be too late for a first survey.
         for peer in self.all() {
             if self.machines[peer].runs_etcd && self.process_mut(at).surveys > 0 {
-                self.deliver(at, Event::Called(CLUSTER, url(peer)));
+                self.deliver(at, Event::Called(self.imported.cluster_id, url(peer)));
             }
         }
         self.process_mut(at).surveys += 1;
