@@ -131,7 +131,8 @@ impl Report {
     /// Returns whether a member with the same cluster id competes with `own`. An etcd whose list shares
     /// no URL with `own` does not: it is a new cluster on the machine of a founder that was removed.
     pub(super) fn is_rival_of(&self, own: &Self) -> bool {
-        let is_unrelated = self.is_etcd() && self.listed_urls().is_disjoint(&own.listed_urls());
+        let is_unrelated = self.is_etcd()
+            && (self.listed_urls().is_disjoint(&own.listed_urls()) || mutant!(IgnoreEtcd));
         !self.is_on_side_of(own) && !is_unrelated
     }
 

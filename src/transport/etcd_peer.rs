@@ -73,10 +73,27 @@ pub(super) fn decode_members(cluster_id: u64, json: &[u8]) -> Option<Members> {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
+    use axum::{Router, routing::get};
     use proptest::{prop_assert, prop_assert_eq, proptest};
     use serde_json::json;
 
     use super::*;
+    use crate::transport::PeerClient;
+
+    #[tokio::test]
+    async fn a_list_beyond_the_limit_is_not_read() {
+        let client = PeerClient::new(Duration::from_secs(2)).unwrap();
+        for (bytes, is_read) in [(MAX_MEMBERS_BYTES, true), (MAX_MEMBERS_BYTES + 1, false)] {
+            let answer = ([("x-etcd-cluster-id", "7")], format!("[{}]", " ".repeat(bytes - 2)));
+            let router = Router::new().route("/members", get(answer));
+            let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let url = format!("http://{}", listener.local_addr().unwrap());
+            tokio::spawn(async move { axum::serve(listener, router).await });
+            assert_eq!(client.etcd_members(&url).await.is_some(), is_read, "{bytes} bytes");
+        }
+    }
 
     proptest! {
         #![proptest_config(crate::seeded())]

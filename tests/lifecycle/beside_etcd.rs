@@ -1,6 +1,6 @@
 //! A move from etcd that is half done: each machine runs etcd, nothing, an import or an empty member.
 
-use super::{Action, World, empty, grown, healing::healing, traced};
+use super::{Action, World, empty, grown, healing::healing, setting, traced};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Role {
@@ -110,4 +110,54 @@ fn an_etcd_of_another_cluster_at_a_founders_url_does_not_block_the_others() {
     assert!(world.act(Action::Start, 1) && world.act(Action::Start, 2));
     world.settle();
     assert!(world.serves(1) && world.serves(2));
+}
+
+/// Starts the machines in their order, with those of the bit mask `cut_off` behind a partition, and
+/// then ends the partition.
+fn try_partition(mut world: World, roles: &[Role], cut_off: usize) {
+    for (at, machine) in world.machines.iter_mut().enumerate() {
+        machine.is_cut_off = (cut_off >> at) & 1 == 1;
+    }
+    for (at, role) in roles.iter().enumerate() {
+        match role {
+            Role::Etcd => world.machines[at].runs_etcd = true,
+            Role::Down => {}
+            Role::Imported => assert!(world.act(Action::Import, at)),
+            Role::Empty => assert!(world.act(Action::Start, at)),
+        }
+        world.settle();
+    }
+    world.machines.iter_mut().for_each(|machine| machine.is_cut_off = false);
+    world.settle();
+
+    let count = |role: Role| roles.iter().filter(|it| **it == role).count();
+    let serves = world.all().any(|at| world.serves(at));
+    if count(Role::Etcd) > roles.len() / 2 {
+        assert!(!serves, "rule 1: both sides acknowledge writes");
+    } else if count(Role::Imported) > roles.len() / 2 && count(Role::Empty) == 0 {
+        assert!(serves, "rule 2: a leftover etcd blocks");
+    }
+    run_etcds(&mut world, roles, false);
+    world.check();
+}
+
+#[test]
+fn the_rules_hold_for_every_mix_after_every_partition() {
+    // Five machines have 12,496 cases, which are left to `make lifecycle`.
+    let five = (setting("LIFECYCLE_DEPTH", 2) > 2).then_some((5, 3, false));
+    for shape in [(3, 3, false), (3, 1, false)].into_iter().chain(five) {
+        let mut world = empty(shape);
+        world.imported = grown(empty(shape)).imported;
+        world.caller_wait = 2;
+        let machines = world.machines.len();
+        for roles in assignments(machines).filter(|roles| roles.contains(&Role::Etcd)) {
+            // The sides of a partition can be swapped, so the last machine is never cut off.
+            for cut_off in 0..1 << (machines - 1) {
+                traced(|trace| {
+                    trace.borrow_mut().push(format!("{shape:?} {roles:?} cut off {cut_off:b}"));
+                    try_partition(world.clone(), &roles, cut_off);
+                });
+            }
+        }
+    }
 }

@@ -163,7 +163,7 @@ pub struct Machine {
     pub process: Option<Process>,
     /// Copy of the disk, with the flags of its time.
     pub copy: Option<(Options, Disk)>,
-    /// Whether a member of the etcd cluster runs in place of a process. No partition cuts it off.
+    /// Whether a member of the etcd cluster runs in place of a process.
     pub runs_etcd: bool,
     /// Side of a network partition.
     pub is_cut_off: bool,
@@ -305,6 +305,11 @@ impl World {
         is_up(from) && is_up(to) && self.machines[from].is_cut_off == self.machines[to].is_cut_off
     }
 
+    fn reaches_etcd(&self, from: usize, to: usize) -> bool {
+        let etcd = &self.machines[to];
+        etcd.runs_etcd && etcd.is_cut_off == self.machines[from].is_cut_off
+    }
+
     /// Returns whether raft runs on a machine, and is not suspended.
     pub fn takes_part(&self, at: usize) -> bool {
         let process = self.machines[at].process.as_ref();
@@ -352,7 +357,7 @@ impl World {
         }
         // An etcd keeps calling the members that it misses, but may be too late for a first survey.
         for peer in self.all() {
-            if self.machines[peer].runs_etcd && self.process_mut(at).surveys > 0 {
+            if self.reaches_etcd(at, peer) && self.process_mut(at).surveys > 0 {
                 self.deliver(at, Event::Called(self.imported.cluster_id, url(peer)));
             }
         }
@@ -366,7 +371,7 @@ impl World {
             for peer_url in urls {
                 let peer = machine_at(&peer_url);
                 let mut answer = Err(Unanswered { why: "down".to_owned(), is_stranger: false });
-                if self.machines[peer].runs_etcd {
+                if self.reaches_etcd(at, peer) {
                     answer = Ok(Report::of_etcd(&peer_url, self.imported.clone()));
                 } else if self.reaches(at, peer) {
                     if let Some(cluster_id) = caller {

@@ -104,6 +104,7 @@ enum Check {
     Simulator,
     Lifecycle,
     OlderCopies,
+    BesideEtcd,
     Healing,
     MachineModel,
     MachineScripts,
@@ -120,10 +121,11 @@ enum Check {
 }
 
 impl Check {
-    const ALL: [Self; 16] = [
+    const ALL: [Self; 17] = [
         Self::Simulator,
         Self::Lifecycle,
         Self::OlderCopies,
+        Self::BesideEtcd,
         Self::Healing,
         Self::MachineModel,
         Self::MachineScripts,
@@ -145,6 +147,7 @@ impl Check {
             Self::Simulator => "simulator_runs_until_a_seed_fails",
             Self::Lifecycle => "lifecycle::the_rules_hold_in_every_order_of_actions_for_three",
             Self::OlderCopies => "lifecycle::older_copies::",
+            Self::BesideEtcd => "lifecycle::beside_etcd::the_rules_hold_for_every_mix_with",
             Self::Healing => "lifecycle::healing::",
             Self::MachineModel => "machine_model::the_state_machine_in_memory_matches_the_model",
             Self::MachineScripts => "machine_scripts::",
@@ -166,6 +169,7 @@ impl Check {
             Self::Simulator => "simulator",
             Self::Lifecycle => "lifecycle",
             Self::OlderCopies => "older_copies",
+            Self::BesideEtcd => "beside_etcd",
             Self::Healing => "healing",
             Self::MachineModel => "machine_model",
             Self::MachineScripts => "machine_scripts",
@@ -210,6 +214,7 @@ impl Check {
             | Mutant::AbandonForce
             | Mutant::DisownBinding => Self::Lifecycle,
             Mutant::IgnoreOtherHistory => Self::OlderCopies,
+            Mutant::IgnoreEtcd => Self::BesideEtcd,
             Mutant::KeepLostIdentity
             | Mutant::DisplaceRunningMember
             | Mutant::ReplaceWithoutQuorum

@@ -148,6 +148,8 @@ mutants! {
     DisownBinding,
     /// Members whose term histories have diverged count as one side.
     IgnoreOtherHistory,
+    /// A real etcd with the same cluster id never counts as a rival.
+    IgnoreEtcd,
     /// Two leaders of one term count as the same one.
     IgnoreLeaderNonce,
     /// A member follows a leader that lacks committed entries and has committed none of its own yet.

@@ -165,7 +165,7 @@ async fn empty_founders_wait_beside_an_etcd_of_their_cluster() {
 
 /// The founder lists only itself, as with kubeadm, so only the calls of the etcds show them.
 #[tokio::test]
-async fn a_sole_founder_acknowledges_nothing_while_the_etcds_of_its_cluster_have_a_quorum() {
+async fn a_sole_founder_refuses_writes_once_a_quorum_of_its_etcds_has_called() {
     let Some(_) = installed(&["etcd"]) else { return };
     let site = Site::new();
     let mut etcds = Vec::new();
