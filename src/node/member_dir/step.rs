@@ -97,7 +97,10 @@ fn copy_link(from: &Path, to: &Path) -> io::Result<()> {
             _ => target.push(part),
         }
     }
-    delete(to)?;
+    // An interrupted move leaves a link there. Anything else is somebody's file.
+    if to.is_symlink() {
+        fs::remove_file(to)?;
+    }
     symlink(target, to)
 }
 

@@ -85,7 +85,8 @@ fn crash_at_each_step(prepare: impl Fn(&MemberDir)) -> BTreeMap<String, Vec<u8>>
         let last = &steps[done - 1];
         assert!(dir.member().join(ETCD_DATABASE).is_dir(), "etcd starts after {last:?}");
         assert!(dir.has_own_data() && !dir.has_etcd_data(), "after {last:?}");
-        assert!(dir.has_etcd_member() || dir.numbered().len() == 1, "after {last:?}");
+        let ids: Vec<_> = dir.numbered().iter().map(|numbered| numbered.id).collect();
+        assert!(dir.has_etcd_member() || ids == [7], "after {last:?}");
         assert_eq!(dir.settle(), Ok(done < count), "after {last:?}");
         assert_eq!(tree(&dir.root), expected, "after {last:?}");
     }
@@ -131,6 +132,19 @@ fn relative_links_in_a_numbered_directory_still_lead_to_their_databases() {
             symlink(target, own.join(name)).unwrap();
         }
     });
+}
+
+#[test]
+fn a_move_deletes_nothing_to_make_room_for_a_link() {
+    let home = TempDir::new().unwrap();
+    let own = home.path().join("7");
+    create_member(&own);
+    fs::rename(own.join(RAFT), own.join("../fast")).unwrap();
+    symlink("../fast", own.join(RAFT)).unwrap();
+    create(&own, &["link.next/notes"]);
+    let refusal = MemberDir::new(home.path()).unwrap().settle().unwrap_err();
+    assert!(refusal.what.contains("link.next: File exists"), "{refusal}");
+    assert!(own.join("link.next/notes").is_file());
 }
 
 #[test]
