@@ -38,6 +38,7 @@ pub(super) fn find_member(config: &mut Config) -> Result<(), Fatal> {
         }
         return [numbered, dir.data()].iter().try_for_each(|target| check_not_restoring(target));
     }
+    dir.check_no_namesake(config.id)?;
     dir.settle()?;
     dir.keep_etcd_out()?;
     let root = config.data_dir.display();
@@ -85,7 +86,9 @@ pub(super) fn open_restored(dir: &Path, wal_dir: Option<&str>) -> Result<EtcdDir
         Ok(_) => String::new(),
         Err(fatal) => format!(" ({})", fatal.what),
     };
-    MemberDir::new(dir)?.check_unmixed(false)?;
+    let member = MemberDir::new(dir)?;
+    member.check_unmixed(false)?;
+    member.check_visible()?;
     let dir = dir.display();
     let wal_flag = wal_dir.map(|dir| format!(" --wal-dir {dir}")).unwrap_or_default();
     Err(Fatal::new(

@@ -28,7 +28,7 @@ use parking_lot::Mutex;
 use crate::{
     error::Fatal,
     proto::LogPosition,
-    raftlog,
+    raftlog::{self, Recovered},
     storage::{
         DiskSpace,
         own_files::{self, RAFT, SNAP},
@@ -157,6 +157,20 @@ impl DataDir {
         self.root.join(SNAP)
     }
 
+    /// Refuses a blank log beside a first state, which [`sweep`](Self::sweep) would delete. A founding
+    /// syncs its incarnation to the log before it creates that state, so the log was lost. No watermark
+    /// shows that in a restore of an earlier version.
+    pub fn check_log_present(&self, log: &Recovered) -> Result<(), Fatal> {
+        if log.incarnation.is_some() || !holds_first_state(&self.root) {
+            return Ok(());
+        }
+        let root = self.root.display();
+        Err(Fatal::corrupt(format!(
+            "{root} holds a state without its log (put back or mount {root}/{RAFT}, or repeat the \
+             restore in another directory)"
+        )))
+    }
+
     /// Deletes the leftovers of a crash: former and unfinished state directories, and every snapshot
     /// that no transfer can resume from. Other people's files stay.
     pub fn sweep(&self, live: Option<&str>) -> Result<(), Fatal> {
@@ -211,6 +225,11 @@ impl DataDir {
             .map_err(|e| Fatal::storage(format!("rename {}", dir.display()), e))?;
         sync_directory(&self.root)
     }
+}
+
+/// Returns whether a member's directory holds the state of a founding or a restore.
+pub(super) fn holds_first_state(dir: &Path) -> bool {
+    own_files::has_state_families(&dir.join(raftlog::state_dir(raftlog::FOUNDING_POSITION.index)))
 }
 
 /// Returns whether a crash can have left this state directory beside the live one. A later state was

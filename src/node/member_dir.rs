@@ -51,7 +51,7 @@ use crate::{
 };
 
 use numbered::NumberedDir;
-use readable::{check_log_readable, check_readable};
+use readable::{check_file_readable, check_log_readable, check_readable};
 use step::Step;
 
 /// etcd's database, below `member`. Every version opens it before it reads or creates a log.
@@ -135,6 +135,7 @@ impl MemberDir {
         let member = self.member();
         let below = [self.data(), member.join("snap"), member.join("wal")];
         [member].iter().chain(&below).try_for_each(|place| check_readable(place))?;
+        self.etcd_files().try_for_each(|file| check_file_readable(&file))?;
         check_log_readable(&self.root)
     }
 
@@ -159,13 +160,29 @@ impl MemberDir {
         dirs.iter().try_for_each(NumberedDir::check_unused)
     }
 
+    /// Checks that serving `member` would not pass over a `{data-dir}/{id}` without its log. That may
+    /// be the newer of the two. With its log, it makes [`settle`](Self::settle) fail.
+    ///
+    /// # Errors
+    /// When that directory holds data, and is no whole member.
+    pub(crate) fn check_no_namesake(&self, id: u64) -> Result<(), Fatal> {
+        let dir = NumberedDir { id, path: self.root.join(id.to_string()) };
+        if dir.is_member() { Ok(()) } else { dir.check_unused() }
+    }
+
     /// Returns whether `member` holds files of a real etcd.
     pub fn has_etcd_data(&self) -> bool {
-        let is_log = |path: PathBuf| path.is_file() && path.extension() == Some("wal".as_ref());
-        let mut logs = fs::read_dir(self.member().join("wal")).into_iter().flatten().flatten();
+        self.etcd_files().next().is_some()
+    }
+
+    /// Returns the database and the log files of a real etcd in `member`.
+    fn etcd_files(&self) -> impl Iterator<Item = PathBuf> {
+        let entries = fs::read_dir(self.member().join("wal")).into_iter().flatten().flatten();
         // A conversion leaves the log of the restore where it is.
-        self.member().join(ETCD_DATABASE).is_file()
-            || (!self.has_arrived() && logs.any(|entry| is_log(entry.path())))
+        let is_log =
+            |path: &PathBuf| path.extension() == Some("wal".as_ref()) && !self.has_arrived();
+        let logs = entries.map(|entry| entry.path()).filter(is_log);
+        [self.member().join(ETCD_DATABASE)].into_iter().chain(logs).filter(|path| path.is_file())
     }
 
     /// Refuses files of etcd beside data of metastore. Either may hold the only copy of a write.

@@ -439,6 +439,7 @@ fn open_log(config: &Config) -> Result<(DataDir, RocksEngine, Recovered), Fatal>
     // Before anything is deleted: a log that lost its beginning would look
     // like that of a member that was never started.
     Watermark::check(&data_dir.watermark(), &recovered)?;
+    data_dir.check_log_present(&recovered)?;
     check_identity(config, &recovered)?;
     data_dir.sweep(recovered.live_state.as_deref())?;
     Ok((data_dir, raft, recovered))

@@ -45,7 +45,7 @@ pub fn holds_member(dir: &Path) -> bool {
 }
 
 /// Returns whether a database has column families of a state, and no others. Earlier formats have fewer.
-fn has_state_families(dir: &Path) -> bool {
+pub(crate) fn has_state_families(dir: &Path) -> bool {
     let mut names = probe::family_names(dir).unwrap_or_default();
     names.retain(|name| name != rocksdb::DEFAULT_COLUMN_FAMILY_NAME);
     names.len() > 1 && names.iter().all(|name| STATE_FAMILIES.iter().any(|own| name == own.name()))

@@ -51,6 +51,7 @@ pub(super) fn identify(given: &mut Given, config: &mut Config) -> Result<(), Fat
         replacement::unless_damaged(config, replacement::finish_setting_aside(&own.dir))?;
     match replacement::unless_damaged(config, stored_member_id(&own.dir))? {
         Some(id) => {
+            dir.check_no_namesake(id)?;
             config.id = id;
             if dir.takes_url_from_flags() && given.get(PEER_URLS).is_some() {
                 let urls = checked(PEER_URLS, &split(given.value(PEER_URLS)))?;

@@ -12,7 +12,7 @@ use super::{
 use crate::{
     error::Fatal,
     lifecycle::ASSIGNED_IDS,
-    node::{etcd_member::stored_member_id, markers::Marker},
+    node::{data_dir::holds_first_state, etcd_member::stored_member_id, markers::Marker},
     storage::{
         own_files::{self, RAFT, SNAP, holds_member, is_part_of_database},
         rocks::probe,
@@ -85,7 +85,7 @@ impl NumberedDir {
     /// Checks that it holds no data, so that a new store may begin beside it. Nothing tells a copy
     /// from a member that somebody has renamed.
     pub fn check_unused(&self) -> Result<(), Fatal> {
-        if !holds_member(&self.path) {
+        if !holds_member(&self.path) && !holds_first_state(&self.path) {
             return Ok(());
         }
         let path = self.path.display();

@@ -1,10 +1,9 @@
 //! Tells a place without data from one that this user cannot look into.
 
-use std::{fs, io, path::Path};
-
-use rustix::{
-    fs::{Access, access},
-    io::Errno,
+use std::{
+    fs::{self, File},
+    io,
+    path::Path,
 };
 
 use crate::{error::Fatal, storage::own_files::RAFT};
@@ -17,9 +16,13 @@ pub(super) fn check_log_readable(dir: &Path) -> Result<(), Fatal> {
     }
     let raft = dir.join(RAFT);
     check_readable(&raft)?;
-    let current = raft.join("CURRENT");
-    match access(&current, Access::READ_OK) {
-        Err(cause @ Errno::ACCESS) => Err(hidden(&current, &cause.into())),
+    check_file_readable(&raft.join("CURRENT"))
+}
+
+/// Refuses a file that this user may not read. It need not exist.
+pub(super) fn check_file_readable(file: &Path) -> Result<(), Fatal> {
+    match File::open(file) {
+        Err(cause) if cause.kind() == io::ErrorKind::PermissionDenied => Err(hidden(file, &cause)),
         _ => Ok(()),
     }
 }

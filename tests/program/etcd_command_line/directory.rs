@@ -79,7 +79,7 @@ pub fn own_command(site: &Site, member: usize, more: &[&str]) -> Command {
 }
 
 /// Starts `m0` so that the permissions of files bind it, also if the tests run as root.
-fn start_unprivileged(site: &Site, command: Command) -> Running {
+pub fn start_unprivileged(site: &Site, command: Command) -> Running {
     if !rustix::process::geteuid().is_root() {
         return site.place.start("log-0", command);
     }

@@ -4,7 +4,7 @@ use std::{fs, os::unix::fs::symlink};
 
 use crate::etcd_command_line::{
     Running,
-    directory::{names, own_command, restore_numbered, start_as_metastore},
+    directory::{names, own_command, restore_numbered, start_as_metastore, start_unprivileged},
     files::{installed, save_two},
     site::Site,
     wait_for,
@@ -76,6 +76,24 @@ async fn a_restore_beside_a_numbered_directory_is_named_and_waits_until_that_has
 }
 
 #[tokio::test]
+async fn a_restore_of_another_user_gets_the_advice_to_change_its_owner() {
+    let Some(tool) = installed(&["etcdutl", "etcdctl"]) else { return };
+    let site = Site::new();
+    save_two(&site).await;
+    put_restored(&site, tool, 0, 1);
+    for name in ["snap", "snap/db", "wal", "wal/0000000000000000-0000000000000000.wal"] {
+        site.tool("chmod", &format!("0 m0.etcd/member/{name}")).expect("close it");
+        let as_etcd = site.place.etcd(&site.flags(0));
+        for command in [as_etcd, own_command(&site, 0, &["--data-dir=m0.etcd"])] {
+            site.ends(0, start_unprivileged(&site, command), 1, "chown -R").await;
+        }
+        site.tool("chmod", &format!("700 m0.etcd/member/{name}")).expect("open it");
+    }
+    let _member = site.serve(0, &[]).await;
+    assert_eq!(value(&site, 0).await.as_deref(), Some("new"));
+}
+
+#[tokio::test]
 async fn a_database_of_etcd_without_its_log_gets_advice_that_works() {
     let site = Site::new();
     save_two(&site).await;
@@ -127,6 +145,33 @@ async fn a_restored_member_that_has_lost_its_log_keeps_its_state() {
     site.tool("mv", "lost m0.etcd/1/raft").expect("put the log back");
     let _member = site.serve(0, &[]).await;
     assert_eq!(value(&site, 0).await.as_deref(), Some("old"));
+}
+
+#[tokio::test]
+async fn a_restore_of_an_earlier_version_keeps_its_state_without_its_log() {
+    let site = Site::new();
+    restore_numbered(&site).await;
+    site.tool("rm", "-f m0.etcd/1/watermark m0.etcd/1/watermark-log").expect("as it was then");
+    site.tool("mv", "m0.etcd/1/raft lost").expect("lose the log");
+    both_refuse(&site, "put back or mount m0.etcd/1/raft").await;
+
+    site.tool("rm", "-rf m0.etcd/1/raft").expect("delete the empty log");
+    site.tool("mv", "lost m0.etcd/1/raft").expect("put the log back");
+    let _member = site.serve(0, &[]).await;
+    assert_eq!(value(&site, 0).await.as_deref(), Some("old"));
+}
+
+#[tokio::test]
+async fn an_older_member_is_not_served_while_the_log_of_its_successor_is_not_mounted() {
+    let site = Site::new();
+    restore_numbered(&site).await;
+    site.serve(0, &[]).await.terminate().await;
+    let line = format!("restore new --data-dir newer --cluster {}", site.peer_url(0));
+    site.snapshot(&line).expect("restore");
+    site.tool("mv", "newer/1/raft disk").expect("unmount the log");
+    site.tool("mkdir", "newer/1/raft").expect("a mount point");
+    site.tool("mv", "newer/1 m0.etcd").expect("put it beside `member`");
+    both_refuse(&site, "put back or mount m0.etcd/1/raft").await;
 }
 
 #[tokio::test]
