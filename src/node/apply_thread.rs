@@ -25,6 +25,7 @@ use super::{
     lease::feed::LeaseFeed,
     read_only::Publisher,
     snapshot_thread::Made,
+    tokens::drop_replayed_grants,
     waiters::Waiters,
     watch::feed::WatchFeed,
 };
@@ -97,6 +98,8 @@ pub(super) struct ApplyThread {
     pub databases: Arc<RwLock<Databases>>,
     /// Applied index, and the requests that wait for it.
     pub applied: Arc<Applied>,
+    /// End of the log when this member started.
+    pub last_at_start: LogPosition,
     pub waiters: Waiters,
     pub newest: Newest,
     pub leases: LeaseFeed,
@@ -214,6 +217,7 @@ impl ApplyThread {
         }
         // Before any answer that follows from the batch.
         let auth_revision = self.machine.view().auth().stamp();
+        drop_replayed_grants(&mut batch.tokens, entries, self.last_at_start);
         self.parts.tokens.apply(std::mem::take(&mut batch.tokens), auth_revision);
         if auth_revision != former_auth_revision || batch.members.is_some() {
             self.parts.handle.publish_users(&self.machine);

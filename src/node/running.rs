@@ -79,6 +79,7 @@ impl Parts {
             directory: directory.clone(),
             databases: Arc::clone(&databases),
             applied: Arc::clone(&applied),
+            last_at_start: recovered.last,
             waiters: waiters.clone(),
             newest,
             leases: leases.clone(),

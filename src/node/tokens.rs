@@ -12,8 +12,9 @@ use std::{
 };
 
 use parking_lot::Mutex;
+use raft::eraftpb::Entry;
 
-use crate::machine::TokenChange;
+use crate::{machine::TokenChange, proto::LogPosition};
 
 /// Number of tokens from which on expired ones are removed when a token is added. It doubles with
 /// the number of valid tokens, so that a removal is rare.
@@ -107,6 +108,22 @@ impl Tokens {
     }
 }
 
+/// Removes the grants of those `entries` that were in the log at this member's start. A crash makes it
+/// apply them again, which would give expired tokens a new life.
+pub(super) fn drop_replayed_grants(
+    changes: &mut Vec<TokenChange>,
+    entries: &[Entry],
+    last_at_start: LogPosition,
+) {
+    // A later leader may have overwritten the end of that log with new logins.
+    let is_old =
+        |entry: &&Entry| entry.index <= last_at_start.index && entry.term <= last_at_start.term;
+    if let Some(last) = entries.iter().take_while(is_old).last() {
+        changes
+            .retain(|it| !matches!(it, TokenChange::Granted { index, .. } if *index <= last.index));
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -135,6 +152,17 @@ mod tests {
         assert_eq!(tokens.user_of(&[1; 32], 7), Some(("ann".into(), 5)));
         tokens.apply(Vec::new(), 6);
         assert_eq!(tokens.user_of(&[1; 32], 7), Some(("ann".into(), 6)));
+    }
+
+    #[test]
+    fn only_a_grant_from_the_log_of_the_start_is_dropped() {
+        let entries =
+            [(6, 2), (7, 3)].map(|(index, term)| Entry { index, term, ..Entry::default() });
+        for (index, term, is_kept) in [(7, 3, false), (9, 4, false), (6, 2, true), (9, 2, true)] {
+            let mut changes = vec![granted("ann", 1)];
+            drop_replayed_grants(&mut changes, &entries, LogPosition { index, term });
+            assert_eq!(!changes.is_empty(), is_kept, "the log ended at {index} of term {term}");
+        }
     }
 
     #[test]
