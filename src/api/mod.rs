@@ -281,7 +281,11 @@ impl Service for Api {
         // Boxed, so that the large future of one protocol is not moved around with requests to the
         // others.
         if let Some(method) = etcd::Method::of(&request) {
-            let credentials = Credentials::of_call(request.headers(), request.extensions());
+            let credentials = if method.takes_password {
+                Credentials::of_call_with_password(request.headers(), request.extensions())
+            } else {
+                Credentials::of_call(request.headers(), request.extensions())
+            };
             let admission =
                 protocols.reception.admit(credentials, method.subject(), arrival, tally);
             request.extensions_mut().insert(admission.await);

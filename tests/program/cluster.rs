@@ -5,7 +5,7 @@
 mod addresses;
 mod corruption;
 mod deletions;
-mod doubt;
+pub mod doubt;
 mod durability;
 mod faults;
 mod founding;

@@ -18,6 +18,7 @@ mod operations;
 mod overview;
 mod txn;
 mod users;
+mod users_after_faults;
 mod watching;
 mod web_page;
 

@@ -8,7 +8,7 @@ use std::{error::Error as _, time::Duration};
 
 use futures_util::{Stream, StreamExt as _, stream::BoxStream};
 use hyper_util::rt::TokioIo;
-use metastore_proto::STAMPS_METADATA;
+use metastore_proto::{PASSWORD_METADATA, STAMPS_METADATA};
 use prost::Message;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::{
@@ -19,9 +19,9 @@ use tower::ServiceExt as _;
 
 use crate::{
     endpoint::{Access, Endpoint},
-    error::{Error, Exit, Result, Verdict},
+    error::{Error, Exit, NO_LEADER, Result, Verdict},
     failure::Unusable,
-    login::Pass,
+    login::{Login, NO_USER, Pass},
     tls::Protocol,
 };
 
@@ -60,6 +60,8 @@ pub struct Client {
     access: Access,
     channel: Option<Channel>,
     pass: Pass,
+    /// User and password, if the last request had them in place of a token.
+    password: Option<http::HeaderValue>,
     /// Time to wait for the answer to each request.
     pub timeout: Duration,
     /// Whether a write has succeeded.
@@ -85,6 +87,7 @@ impl Client {
             access,
             channel: None,
             pass,
+            password: None,
             timeout,
             has_written: false,
             repeats: true,
@@ -123,6 +126,7 @@ impl Client {
             access,
             channel: None,
             pass,
+            password: None,
             timeout: self.timeout,
             has_written: false,
             repeats: true,
@@ -192,7 +196,9 @@ impl Client {
     /// after any failure, because every caller can fall back to gRPC.
     pub async fn page(&mut self, path: &str) -> Option<http::Response<Body>> {
         let mut request = http::Request::get(path);
-        if let Some((_, token)) = self.pass.header() {
+        if let Some(password) = &self.password {
+            request = request.header("authorization", password);
+        } else if let Some((_, token)) = self.pass.header() {
             request = request.header("authorization", format!("Bearer {}", token.to_str().ok()?));
         }
         // etcd may close the connection on such a request, so only a success keeps it.
@@ -247,6 +253,10 @@ impl Client {
     /// be repeated; otherwise returns the error to report when the time is up.
     fn judge(&mut self, mode: Mode, status: Option<Status>, last: Option<Error>) -> Result<Error> {
         let (verdict, error) = match status {
+            // etcd and earlier versions ignore the password, so the failed login is the cause.
+            Some(status) if self.password.is_some() && status.message().contains(NO_USER) => {
+                return self.judge(mode, Some(Status::unavailable(NO_LEADER)), last);
+            }
             Some(status) if self.renews_login(status.message()) => return Ok(status.into()),
             Some(status) => (Verdict::of(&status), status.into()),
             None if mode == Mode::Write => (Verdict::Unknown, self.late()),
@@ -268,6 +278,8 @@ impl Client {
     async fn prepare(&mut self, mode: Mode) -> Result<(Channel, MetadataMap)> {
         let mut channel = self.connect().await?;
         let mut others = self.endpoints.len() - 1;
+        let needs_leader = matches!(mode, Mode::Read | Mode::Write);
+        self.password = None;
         while self.pass.is_missing(&self.endpoints[0]) {
             let error = match self.endpoints[0].log_in(&mut self.pass).await {
                 Ok(()) => break,
@@ -277,13 +289,24 @@ impl Client {
                 Err(Unusable::Unfit(failure)) => Error::refused(&failure.what),
                 Err(Unusable::Unreachable(cause)) => Error::refused(&cause),
             };
+            // A login needs a leader. Without one, the member checks the password of each request.
+            if !needs_leader && error.says("no leader") {
+                self.password = self.endpoint().login().and_then(Login::basic);
+            }
+            if self.password.is_some() {
+                break;
+            }
             self.fail_over();
             others = others.checked_sub(1).ok_or(error)?;
             channel = self.connect().await?;
         }
         let mut headers = http::HeaderMap::new();
-        headers.extend(self.pass.header().map(|(name, token)| (name.clone(), token.clone())));
-        if matches!(mode, Mode::Read | Mode::Write) {
+        if let Some(password) = &self.password {
+            headers.insert(PASSWORD_METADATA, password.clone());
+        } else if let Some((name, token)) = self.pass.header() {
+            headers.insert(name, token.clone());
+        }
+        if needs_leader {
             // A member without a leader then refuses at once, and surely without effect.
             headers.insert("hasleader", http::HeaderValue::from_static("true"));
         }

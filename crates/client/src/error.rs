@@ -62,6 +62,7 @@ const REMEDIES: &[(&str, &str)] = &[
     ("has been compacted", "name a later revision; `metastore log` shows the history that is left"),
     ("future revision", "name an earlier revision; `metastore log -n 1` shows the newest"),
     ("in the future", "name an earlier time, or check its zone"),
+    ("authentication failed", "check --user and the password"),
     ("permission denied", "log in with a --user whose role allows this"),
     ("space exceeded", "delete keys, run `metastore compact`, then `metastore alarm disarm`"),
     ("request is too large", "send less, or raise the members' --max-request-bytes"),
@@ -77,9 +78,12 @@ const REMEDIES: &[(&str, &str)] = &[
     ("not granted", "`metastore user get` and `metastore role get` show the grants"),
 ];
 
+/// Message of a member that knows no leader.
+pub(crate) const NO_LEADER: &str = "etcdserver: no leader";
+
 /// Messages of a member that did not carry out a request, but may later, or another member may.
 const NOT_APPLIED: [&str; 6] = [
-    "etcdserver: no leader",
+    NO_LEADER,
     "etcdserver: leader changed",
     "etcdserver: too many requests",
     "etcdserver: rpc not supported for learner",

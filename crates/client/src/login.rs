@@ -2,6 +2,7 @@
 
 use std::{error::Error as _, fmt};
 
+use base64::{Engine as _, engine::general_purpose::STANDARD};
 use http::{HeaderName, HeaderValue, header::AUTHORIZATION};
 use metastore_proto::etcdserverpb::{AuthenticateRequest, AuthenticateResponse};
 use tokio::sync::Mutex;
@@ -25,9 +26,12 @@ const WITHOUT_USERS: &str = "authentication is not enabled";
 /// for some minutes.
 pub const INVALID_TOKEN: &str = "invalid auth token";
 
+/// Error of a request in which the member has found no credentials.
+pub(crate) const NO_USER: &str = "user name is empty";
+
 /// Errors of a request after which a new token helps. Each change of a user or role may make tokens
 /// old. The last error is the answer to a client that logged in before the cluster had users.
-const STALE: [&str; 3] = [INVALID_TOKEN, "revision of auth store is old", "user name is empty"];
+const STALE: [&str; 3] = [INVALID_TOKEN, "revision of auth store is old", NO_USER];
 
 /// User and password, with the newest token. All clients share it, because a member takes a
 /// twentieth of a second of processor time to check a password.
@@ -55,6 +59,14 @@ impl Login {
     /// Returns the user's name.
     pub fn user(&self) -> &str {
         &self.user
+    }
+
+    /// Returns the user and the password in HTTP's scheme `Basic`, which has no names with a colon.
+    pub(crate) fn basic(&self) -> Option<HeaderValue> {
+        let pair = STANDARD.encode(format!("{}:{}", self.user, self.password));
+        let mut value = HeaderValue::try_from(format!("Basic {pair}")).ok()?;
+        value.set_sensitive(true);
+        (!self.user.contains(':')).then_some(value)
     }
 
     /// Returns a newer token than the one that was refused. Asks the member unless another client

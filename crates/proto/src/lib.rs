@@ -24,6 +24,10 @@ pub use metastore::v1::*;
 pub use prefix::prefix_range;
 pub use stamps::STAMPS_METADATA;
 
+/// Name of the gRPC metadata that holds a user and a password, as in HTTP's scheme `Basic`. It is not
+/// that of a token, because an etcd may log a token that it refuses.
+pub const PASSWORD_METADATA: &str = "x-metastore-password";
+
 pub mod metastore {
     pub mod v1 {
         include!(concat!(env!("OUT_DIR"), "/metastore.v1.rs"));

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::http::{Extensions, HeaderMap, HeaderValue, header::AUTHORIZATION};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 
-use crate::net::identity::TlsIdentity;
+use crate::{net::identity::TlsIdentity, proto::PASSWORD_METADATA};
 
 /// Metadata with which etcd's Go client sends its token.
 const TOKEN: &str = "token";
@@ -34,18 +34,29 @@ impl Credentials {
         token.map_or_else(|| Self::of_certificate(extensions), Self::of_token)
     }
 
+    /// Returns the credentials of a gRPC call that also takes a password.
+    pub(in crate::api) fn of_call_with_password(
+        headers: &HeaderMap,
+        extensions: &Extensions,
+    ) -> Self {
+        let password = headers.get(PASSWORD_METADATA);
+        password.map_or_else(|| Self::of_call(headers, extensions), Self::of_authorization)
+    }
+
     /// Returns the token in a header of etcd's API.
     pub(in crate::api) fn of_token(header: &HeaderValue) -> Self {
         let token = text(header);
         Self::Token(token.strip_prefix(BEARER).unwrap_or(token).to_owned())
     }
 
-    /// Returns the credentials of a plain HTTP request. `Basic` and `Bearer` may be written in any
-    /// letter case (RFC 9110, section 11.1).
+    /// Returns the credentials of a plain HTTP request.
     pub(in crate::api) fn of_request(headers: &HeaderMap, extensions: &Extensions) -> Self {
-        let Some(authorization) = headers.get(AUTHORIZATION) else {
-            return Self::of_certificate(extensions);
-        };
+        let authorization = headers.get(AUTHORIZATION);
+        authorization.map_or_else(|| Self::of_certificate(extensions), Self::of_authorization)
+    }
+
+    /// Takes `Basic` and `Bearer` in any letter case (RFC 9110, section 11.1).
+    fn of_authorization(authorization: &HeaderValue) -> Self {
         let authorization = text(authorization).trim();
         match authorization.split_once(' ') {
             Some((scheme, rest)) if scheme.eq_ignore_ascii_case("basic") => {

@@ -1,7 +1,8 @@
 //! Signed tokens (JSON Web Tokens, RFC 7519), with the claims of etcd.
 //!
 //! All members need the same keys. A token cannot be withdrawn, but every change of users or roles
-//! makes it stale for access to keys, because it contains the auth revision.
+//! makes it stale for access to keys, because it contains the auth revision. A restore or a force can
+//! lower that revision, so a token also contains a fingerprint of the user's password hash.
 
 use std::{
     fmt, fs,
@@ -20,6 +21,7 @@ use rustls::pki_types::{
 };
 use serde::{Deserialize, Serialize};
 use serde_json::Number;
+use sha2::{Digest as _, Sha256};
 
 use crate::{config::JwtOptions, error::Fatal};
 
@@ -37,6 +39,22 @@ pub(super) struct Claims {
     /// section 2).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     nbf: Option<Number>,
+    /// Fingerprint of the password hash at the login. Tokens of etcd and of earlier versions have none.
+    #[serde(default, rename = "metastore_login", skip_serializing_if = "Option::is_none")]
+    fingerprint: Option<String>,
+}
+
+impl Claims {
+    /// Returns whether nothing shows that the user had another password hash at the login.
+    pub(super) fn fits(&self, password_hash: Option<&[u8]>) -> bool {
+        self.fingerprint.is_none() || self.fingerprint == password_hash.map(fingerprint)
+    }
+}
+
+/// Returns the fingerprint of a bcrypt hash. It is of no use for guessing the password, because the
+/// holder of a token does not know the 128 bits of salt in that hash.
+fn fingerprint(password_hash: &[u8]) -> String {
+    URL_SAFE_NO_PAD.encode(&Sha256::digest(password_hash)[..12])
 }
 
 #[derive(Serialize, Deserialize)]
@@ -163,7 +181,7 @@ impl Jwt {
 
     /// Refuses two keys that do not belong together.
     fn check_pair(&self) -> Result<(), Fatal> {
-        match self.sign("", 0) {
+        match self.sign("", 0, b"") {
             Ok(token) if self.verify(&token).is_none() => Err(Fatal::new(
                 "priv-key and pub-key in --auth-token do not belong together",
                 "name two files of one pair, or leave out pub-key",
@@ -173,10 +191,17 @@ impl Jwt {
     }
 
     /// Returns a token for a user.
-    pub(super) fn sign(&self, username: &str, revision: u64) -> Result<String, VerifyOnly> {
+    pub(super) fn sign(
+        &self,
+        username: &str,
+        revision: u64,
+        password_hash: &[u8],
+    ) -> Result<String, VerifyOnly> {
         let signer = self.signer.as_ref().ok_or(VerifyOnly)?;
         let exp = Some(now().as_secs().saturating_add(self.ttl.as_secs().max(1)).into());
-        let claims = Claims { username: username.to_owned(), revision, exp, nbf: None };
+        let fingerprint = Some(fingerprint(password_hash));
+        let claims =
+            Claims { username: username.to_owned(), revision, exp, nbf: None, fingerprint };
         let header = Header { alg: self.method.to_owned(), typ: Some("JWT".to_owned()) };
         let text = format!("{}.{}", encode(&header), encode(&claims));
         let signature = signer.sign(text.as_bytes()).ok_or(VerifyOnly)?;
@@ -363,10 +388,10 @@ mod tests {
             let (private, public) = files.pair(algorithm, method);
             let signer = Jwt::new(&options(method, Some(private), None)).expect("a pair");
             let verifier = Jwt::new(&options(method, None, Some(public))).expect("a key");
-            let token = signer.sign("ann", 7).expect("it can sign");
+            let token = signer.sign("ann", 7, b"").expect("it can sign");
             let claims = verifier.verify(&token).expect("a valid token");
             assert_eq!((claims.username.as_str(), claims.revision), ("ann", 7), "{method}");
-            assert!(verifier.sign("ann", 7).is_err());
+            assert!(verifier.sign("ann", 7, b"").is_err());
             let (text, signature) = token.rsplit_once('.').expect("three parts");
             assert!(verifier.verify(&format!("{text}x.{signature}")).is_none());
         }
@@ -377,9 +402,9 @@ mod tests {
         let files = Files::new();
         let secret = files.write("secret", "secret\n");
         let jwt = Jwt::new(&options("HS256", Some(secret.clone()), None)).expect("a secret");
-        assert!(jwt.verify(&jwt.sign("ann", 1).expect("it can sign")).is_some());
+        assert!(jwt.verify(&jwt.sign("ann", 1, b"").expect("it can sign")).is_some());
         let other = Jwt::new(&options("HS512", Some(secret), None)).expect("a secret");
-        assert!(jwt.verify(&other.sign("ann", 1).expect("it can sign")).is_none());
+        assert!(jwt.verify(&other.sign("ann", 1, b"").expect("it can sign")).is_none());
         let none = format!("{}.{}.", encode(&Header { alg: "none".into(), typ: None }), "e30");
         assert!(jwt.verify(&none).is_none());
         for text in ["", ".", "..", "a.b.c", "e30.e30.e30"] {
@@ -393,7 +418,8 @@ mod tests {
         let secret = files.write("secret", "secret");
         let jwt = Jwt::new(&options("HS256", Some(secret), None)).expect("a secret");
         let token = |exp| {
-            let claims = Claims { username: "ann".into(), revision: 1, exp, nbf: None };
+            let claims =
+                Claims { username: "ann".into(), revision: 1, exp, nbf: None, fingerprint: None };
             let header = Header { alg: "HS256".into(), typ: None };
             let text = format!("{}.{}", encode(&header), encode(&claims));
             let signature = jwt.signer.as_ref().and_then(|it| it.sign(text.as_bytes()));

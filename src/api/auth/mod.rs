@@ -1,7 +1,7 @@
 //! Authentication at the client port: which user sent a request, and whether that user may read.
 //!
-//! A user is identified by a token, a password (plain HTTP only) or a client certificate, in this
-//! order. Permissions of writes are checked when the log entry is applied; see
+//! A user is identified by a password (plain HTTP and a few calls), a token or a client certificate,
+//! in this order. Permissions of writes are checked when the log entry is applied; see
 //! [`machine::Auth`](crate::machine::Auth). Permissions of reads are checked here, before and after
 //! the read.
 //!
@@ -37,7 +37,7 @@ pub(super) use credentials::Credentials;
 pub(super) use denials::Denials;
 pub(super) use recheck::{Lapse, Recheck};
 
-use jwt::Jwt;
+use jwt::{Claims, Jwt};
 use passwords::{HashError, Passwords};
 
 /// Default of `--auth-token-ttl`, as in etcd.
@@ -269,7 +269,7 @@ impl Identities {
                 Tokens::Simple => self.user_of(token).await?,
                 Tokens::Jwt(jwt) => {
                     let claims = jwt.verify(token).ok_or(Unidentified::InvalidToken)?;
-                    (claims.username.into(), claims.revision)
+                    (claims.username.as_str().into(), self.revision_of(&claims).await?)
                 }
                 Tokens::None => return Err(Unidentified::InvalidToken),
             },
@@ -309,6 +309,23 @@ impl Identities {
             && self.is_stale(requester)
     }
 
+    /// Returns the auth revision with which a signed token acts. A token for a former password gets an
+    /// old one, even if a restore or a force has taken the cluster back behind the token's.
+    async fn revision_of(&self, claims: &Claims) -> Result<u64, Rejected> {
+        let fits = |auth: &Auth| {
+            let hash = auth.user(&claims.username).and_then(|user| user.password_hash());
+            claims.fits(hash.map(AsRef::as_ref))
+        };
+        let mut auth = self.handle.auth();
+        // This member may not have applied the new password yet.
+        if claims.revision > auth.revision() && !fits(&auth) {
+            Box::pin(self.handle.catch_up()).await?;
+            auth = self.handle.auth();
+        }
+        let old = claims.revision.min(auth.revision().saturating_sub(1));
+        Ok(if fits(&auth) { claims.revision } else { old })
+    }
+
     /// Returns the user of a simple token: secret letters, a dot, and the index of the log entry
     /// that granted it.
     async fn user_of(&self, token: &str) -> Result<(Arc<str>, u64), Unidentified> {
@@ -340,7 +357,7 @@ impl Identities {
             if !self.passwords.check(client, user, password, stored).await {
                 return Err(Unidentified::WrongPassword);
             }
-            if let Some(token) = self.grant(user, auth.revision()).await? {
+            if let Some(token) = self.grant(user, &auth).await? {
                 return Ok(token);
             }
         }
@@ -348,14 +365,18 @@ impl Identities {
         Err(Rejected::NotApplied(why.to_owned()).into())
     }
 
-    /// Returns a new token, or `None` if users or roles have changed since `auth_revision`, at which
+    /// Returns a new token, or `None` if users or roles have changed since `auth`, against which
     /// the password was checked.
-    async fn grant(&self, user: &str, auth_revision: u64) -> Result<Option<String>, Unidentified> {
+    async fn grant(&self, user: &str, auth: &Auth) -> Result<Option<String>, Unidentified> {
+        let auth_revision = auth.revision();
         match &*self.tokens {
             Tokens::None => Err(Unidentified::NoTokens),
             Tokens::Jwt(jwt) => {
                 let is_current = self.handle.auth_stamp() == auth_revision;
-                let token = jwt.sign(user, auth_revision).map_err(|_| Unidentified::VerifyOnly)?;
+                let hash = auth.user(user).and_then(|user| user.password_hash());
+                let hash = hash.ok_or(Unidentified::NoPassword)?;
+                let token =
+                    jwt.sign(user, auth_revision, hash).map_err(|_| Unidentified::VerifyOnly)?;
                 Ok(is_current.then_some(token))
             }
             Tokens::Simple => {

@@ -174,6 +174,10 @@ impl Calls {
             refusal(status)
         };
         if let Err(status) = self.check_needs(method, admission) {
+            if admission.failure == Some(Unidentified::WrongPassword) {
+                let name = admission.credentials.claimed_name();
+                self.denials().note(&requester, name, method.path, status.message());
+            }
             return denied(status);
         }
         let body = std::mem::take(request.body_mut());

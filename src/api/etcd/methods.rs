@@ -29,6 +29,9 @@ pub(crate) struct Method {
     /// Whether a learner answers the call. For ranges, this also depends on the request.
     pub(crate) for_learners: bool,
     pub(crate) needs: Needs,
+    /// Whether the call takes a password, because it works without a leader and a login does not. Such
+    /// a call must change nothing: a member that is behind may know only a former password.
+    pub(crate) takes_password: bool,
 }
 
 /// Credentials that a call needs while authentication is enabled.
@@ -51,6 +54,7 @@ const fn brief(path: &'static str) -> Method {
         client_streams: false,
         for_learners: false,
         needs: Needs::Service,
+        takes_password: false,
     }
 }
 
@@ -68,6 +72,10 @@ const fn both_stream(path: &'static str) -> Method {
 
 const fn for_learners(method: Method) -> Method {
     Method { for_learners: true, ..method }
+}
+
+const fn with_password(method: Method) -> Method {
+    Method { takes_password: true, ..method }
 }
 
 const fn open(method: Method) -> Method {
@@ -88,8 +96,8 @@ const STATUS: &str = "/etcdserverpb.Maintenance/Status";
 const OTHER: Method = for_learners(brief("other"));
 
 pub(super) const METHODS: &[Method] = &[
-    for_learners(brief("/etcdserverpb.KV/Range")),
-    for_learners(stream("/etcdserverpb.KV/RangeStream")),
+    with_password(for_learners(brief("/etcdserverpb.KV/Range"))),
+    with_password(for_learners(stream("/etcdserverpb.KV/RangeStream"))),
     brief("/etcdserverpb.KV/Put"),
     brief("/etcdserverpb.KV/DeleteRange"),
     brief("/etcdserverpb.KV/Txn"),
@@ -104,14 +112,14 @@ pub(super) const METHODS: &[Method] = &[
     for_admins(brief("/etcdserverpb.Cluster/MemberAdd")),
     for_admins(brief("/etcdserverpb.Cluster/MemberRemove")),
     for_admins(brief("/etcdserverpb.Cluster/MemberUpdate")),
-    for_users(brief("/etcdserverpb.Cluster/MemberList")),
+    with_password(for_users(brief("/etcdserverpb.Cluster/MemberList"))),
     for_admins(brief("/etcdserverpb.Cluster/MemberPromote")),
     for_users(brief("/etcdserverpb.Maintenance/Alarm")),
-    for_users(for_learners(brief(STATUS))),
+    with_password(for_users(for_learners(brief(STATUS)))),
     for_admins(waiting("/etcdserverpb.Maintenance/Defragment")),
     for_admins(waiting("/etcdserverpb.Maintenance/Hash")),
     for_admins(waiting("/etcdserverpb.Maintenance/HashKV")),
-    for_admins(for_learners(stream("/etcdserverpb.Maintenance/Snapshot"))),
+    with_password(for_admins(for_learners(stream("/etcdserverpb.Maintenance/Snapshot")))),
     for_admins(brief("/etcdserverpb.Maintenance/MoveLeader")),
     for_admins(brief("/etcdserverpb.Maintenance/Downgrade")),
     brief("/etcdserverpb.Auth/AuthEnable"),
@@ -139,8 +147,8 @@ pub(super) const METHODS: &[Method] = &[
     brief("/v3electionpb.Election/Leader"),
     stream("/v3electionpb.Election/Observe"),
     brief("/v3electionpb.Election/Resign"),
-    for_users(brief("/metastore.v1.History/RevisionAt")),
-    for_users(for_learners(brief("/metastore.v1.Standby/Status"))),
+    with_password(for_users(brief("/metastore.v1.History/RevisionAt"))),
+    with_password(for_users(for_learners(brief("/metastore.v1.Standby/Status")))),
     for_users(brief("/metastore.v1.Standby/Describe")),
     for_admins(brief("/metastore.v1.Standby/Change")),
     for_admins(brief("/metastore.v1.Standby/ExportUsers")),

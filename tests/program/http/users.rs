@@ -12,12 +12,12 @@ use super::{
     wire::Port,
 };
 
-const ROOT: &str = r#"{"name":"root","password":"secret"}"#;
+pub(super) const ROOT: &str = r#"{"name":"root","password":"secret"}"#;
 
 /// Header of the administrator: `root:secret`.
-const LOGIN: (&str, &str) = ("Authorization", "Basic cm9vdDpzZWNyZXQ=");
+pub(super) const LOGIN: (&str, &str) = ("Authorization", "Basic cm9vdDpzZWNyZXQ=");
 
-async fn enable_users(port: Port) {
+pub(super) async fn enable_users(port: Port) {
     port.post("/v3/auth/user/add", ROOT).await.is(200);
     port.post("/v3/auth/user/grant", r#"{"user":"root","role":"root"}"#).await.is(200);
     port.post("/v3/auth/enable", "{}").await.is(200);
@@ -132,7 +132,7 @@ async fn add_ann(port: Port) -> String {
     log_in(port, ANN).await
 }
 
-async fn log_in(port: Port, user: &str) -> String {
+pub(super) async fn log_in(port: Port, user: &str) -> String {
     let answer = port.post("/v3/auth/authenticate", user).await.is(200).json();
     answer["token"].as_str().expect("a token").to_owned()
 }

@@ -1,0 +1,123 @@
+//! Tokens and passwords after a crash, after a restore, and on a member without a leader.
+
+use std::fs;
+
+use metastore::proto::{
+    PASSWORD_METADATA,
+    etcdserverpb::{PutRequest, RangeRequest, kv_client::KvClient},
+};
+use tonic::{Request, metadata::MetadataMap, transport::Channel};
+
+use super::{
+    Server,
+    process::{Cluster, eventually, metastore, refusal, report},
+    users::{LOGIN, ROOT, enable_users, log_in},
+    wire::Port,
+};
+use crate::cluster::doubt::with_early_copy;
+
+/// Runs a command of the client as root, against the member at `url`.
+fn as_root(url: &str, command: &[&str]) -> String {
+    report(&[command, &["--endpoints", url, "--user", "root:secret"]].concat())
+}
+
+#[tokio::test]
+async fn a_replay_of_the_log_brings_no_token_back() {
+    let mut server = Server::start().await;
+    let port = server.port();
+    enable_users(port).await;
+    // The commit index on disk may end before the last login.
+    let tokens = [log_in(port, ROOT).await, log_in(port, ROOT).await];
+    server.node.kill();
+    server.node.start().await;
+    let new = log_in(port, ROOT).await;
+    port.send("PUT", "/a", &[("Authorization", &new)], b"1").await.is(204);
+    for token in tokens {
+        port.send("GET", "/a", &[("Authorization", &token)], b"").await.is(401);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_password_ends_a_signed_token_from_before_a_restore() {
+    let mut cluster = Cluster::new(1);
+    let [key, file, data] =
+        ["key", "backup.db", "data"].map(|name| cluster.dir().join(name).display().to_string());
+    fs::write(&key, "the secret of all members").expect("a key");
+    let node = cluster.node_mut(1);
+    node.set("--auth-token", format!("jwt,sign-method=HS256,priv-key={key}"));
+    node.start().await;
+    let port = Port(node.client_port());
+    let url = node.http().url().to_owned();
+    enable_users(port).await;
+    as_root(&url, &["snapshot", "save", &file]);
+    for role in ["a", "b"] {
+        as_root(&url, &["role", "add", role]);
+    }
+    let token = log_in(port, ROOT).await;
+    let root = [("Authorization", token.as_str())];
+    node.stop().await;
+    node.wipe();
+    report(&["snapshot", "restore", &file, "--data-dir", &data, "--cluster", &node.peer_url()]);
+    node.start().await;
+    port.send("PUT", "/a", &root, b"1").await.is(204);
+
+    // The auth revision stays below the token's, then reaches it, and then passes it.
+    let new_password = r#"{"name":"root","password":"new"}"#;
+    let mut newest = log_in(port, ROOT).await;
+    for _ in 0..3 {
+        let admin = [("Authorization", newest.as_str())];
+        port.send("POST", "/v3/auth/user/changepw", &admin, new_password.as_bytes()).await.is(200);
+        port.send("GET", "/a", &root, b"").await.is(401);
+        let put = port.send("POST", "/v3/kv/put", &root, br#"{"key":"YQ=="}"#).await;
+        assert_eq!(put.json()["message"], "etcdserver: revision of auth store is old");
+        newest = log_in(port, new_password).await;
+        port.send("GET", "/a", &[("Authorization", &newest)], b"").await.is(200);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_password_is_enough_to_examine_read_and_save_a_member_in_doubt() {
+    let mut cluster = with_early_copy().await;
+    let port = Port(cluster.node(2).client_port());
+    enable_users(port).await;
+    port.send("GET", "/key", &[LOGIN], b"").await.is(200);
+    cluster.node_mut(1).spawn();
+    eventually("member 2 is in doubt", async || {
+        let status = port.send("GET", "/-/status", &[LOGIN], b"").await.json();
+        (status["doubt"].is_string() && status["leader_id"] == 0).then_some(())
+    })
+    .await;
+
+    let url = cluster.http(2).url();
+    let status = metastore(&["status", "--endpoints", url, "--user", "root:secret"]);
+    let notes = String::from_utf8_lossy(&status.stderr);
+    assert!(!status.status.success() && notes.contains("member 2 is in doubt"), "{notes}");
+    assert_eq!(as_root(url, &["get", "key", "--stale"]).trim(), "value");
+    assert!(as_root(url, &["export", "--stale"]).contains("\"key\""));
+    let file = cluster.dir().join("last.db").display().to_string();
+    assert!(as_root(url, &["snapshot", "save", &file]).contains("1 records of keys"));
+
+    let why = refusal(&["get", "key", "--stale", "--endpoints", url, "--user", "root:wrong"]);
+    assert!(why.contains("check --user and the password"), "{why}");
+    let parts = ["request denied", "user: root", "KV/Range"];
+    let is_denial = |line: &str| parts.iter().all(|part| line.contains(part));
+    cluster.node(2).wait_log_line("the denial", is_denial).await;
+}
+
+#[tokio::test]
+async fn a_password_in_a_call_counts_only_for_reading() {
+    let server = Server::start().await;
+    enable_users(server.port()).await;
+    let url = Channel::from_shared(server.node.http().url().to_owned()).expect("a URL");
+    let mut client = KvClient::new(url.connect().await.expect("a connection"));
+    let mut metadata = MetadataMap::new();
+    metadata.insert(PASSWORD_METADATA, LOGIN.1.parse().expect("a value"));
+
+    let mut put = Request::new(PutRequest { key: "a".into(), ..PutRequest::default() });
+    put.metadata_mut().clone_from(&metadata);
+    let refused = client.put(put).await.expect_err("a write needs a login");
+    assert_eq!(refused.message(), "etcdserver: user name is empty");
+    let mut range = Request::new(RangeRequest { key: "a".into(), ..RangeRequest::default() });
+    *range.metadata_mut() = metadata;
+    assert_eq!(client.range(range).await.expect("a read").into_inner().count, 0);
+}
