@@ -21,7 +21,8 @@ pub(super) fn find_member(config: &mut Config) -> Result<(), Fatal> {
     if is_part_of_database(&numbered.join(RAFT)) && !dir.has_arrived() && !nested.has_arrived() {
         return Ok(());
     }
-    if nested.has_etcd_member() {
+    // Beside `member`, the earlier layout in `{data-dir}/{id}` may be a copy, which must not move.
+    if nested.has_arrived() || (nested.has_etcd_member() && !dir.has_arrived()) {
         nested.settle()?;
         return nested.keep_etcd_out();
     }
@@ -61,7 +62,8 @@ pub(super) fn find_member(config: &mut Config) -> Result<(), Fatal> {
             ));
         }
     }
-    Ok(())
+    // The stored id may have replaced the default of `--id`.
+    dir.check_no_namesake(config.id)
 }
 
 /// Refuses to start a restore with the flags of a member of some cluster. The restore may be a leftover

@@ -166,8 +166,8 @@ impl DataDir {
         }
         let root = self.root.display();
         Err(Fatal::corrupt(format!(
-            "{root} holds a state without its log (put back or mount {root}/{RAFT}, or repeat the \
-             restore in another directory)"
+            "{root} holds a state, but a blank log (move that log away and put back or mount \
+             {root}/{RAFT}, or repeat the restore in another directory)"
         )))
     }
 

@@ -24,6 +24,9 @@ const PEER_URLS: &str = "initial-advertise-peer-urls";
 pub(super) fn identify(given: &mut Given, config: &mut Config) -> Result<(), Fatal> {
     let dir = MemberDir::new(&config.data_dir)?;
     let mut own = settings(given, &dir.data())?;
+    if !dir.has_own_data() {
+        dir.check_visible()?;
+    }
     if dir.has_etcd_data() {
         let wal_dir = given.get("wal-dir").filter(|dir| !dir.is_empty());
         let kept = open_restored(&config.data_dir, wal_dir)?.convert()?;

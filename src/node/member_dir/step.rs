@@ -62,10 +62,15 @@ impl Step {
             Self::DeleteIfEmpty(dir) => ("delete", dir, Ok(())),
         };
         outcome.map_err(|cause| {
-            Fatal::new(
-                format!("cannot {action} {}: {cause}", path.display()),
-                "check that the data directory can be written, or name another with --data-dir",
-            )
+            let remedy = match (self, cause.kind()) {
+                (Self::CopyLink(..), ErrorKind::AlreadyExists) => {
+                    "rename that file, and start again"
+                }
+                _ => {
+                    "check that the data directory can be written, or name another with --data-dir"
+                }
+            };
+            Fatal::new(format!("cannot {action} {}: {cause}", path.display()), remedy)
         })?;
         sync_directory(parent(path))
     }

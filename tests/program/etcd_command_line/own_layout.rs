@@ -81,7 +81,7 @@ async fn a_restore_of_another_user_gets_the_advice_to_change_its_owner() {
     let site = Site::new();
     save_two(&site).await;
     put_restored(&site, tool, 0, 1);
-    for name in ["snap", "snap/db", "wal", "wal/0000000000000000-0000000000000000.wal"] {
+    for name in ["", "snap", "snap/db", "wal", "wal/0000000000000000-0000000000000000.wal"] {
         site.tool("chmod", &format!("0 m0.etcd/member/{name}")).expect("close it");
         let as_etcd = site.place.etcd(&site.flags(0));
         for command in [as_etcd, own_command(&site, 0, &["--data-dir=m0.etcd"])] {
@@ -172,6 +172,25 @@ async fn an_older_member_is_not_served_while_the_log_of_its_successor_is_not_mou
     site.tool("mkdir", "newer/1/raft").expect("a mount point");
     site.tool("mv", "newer/1 m0.etcd").expect("put it beside `member`");
     both_refuse(&site, "put back or mount m0.etcd/1/raft").await;
+}
+
+#[tokio::test]
+async fn a_copy_under_the_default_or_the_stored_id_is_named_and_does_not_move() {
+    let site = Site::new();
+    let member = site.serve(0, &[]).await;
+    let id = site.members(0).await[0]["ID"].as_str().expect("an id").to_owned();
+    member.terminate().await;
+    for name in ["1", &id] {
+        let copy = format!("m0.etcd/{name}");
+        site.tool("cp", &format!("-a m0.etcd/member/metastore {copy}")).expect("copy the data");
+        site.tool("rm", &format!("-r {copy}/raft")).expect("lose the log");
+        let before = names(&site.place.path(&copy));
+        site.ends(0, start_own(&site, 0, &[]), 1, &format!("rename it to {copy}.copy")).await;
+        assert_eq!(names(&site.place.path(&copy)), before);
+        site.tool("mv", &format!("{copy} {copy}.copy")).expect("follow the advice");
+    }
+    let _member = start_own(&site, 0, &[]);
+    assert_eq!(value(&site, 0).await, None);
 }
 
 #[tokio::test]
