@@ -73,6 +73,9 @@ impl fmt::Display for Origin {
     }
 }
 
+/// Errors with which a member refuses the user.
+const DENIALS: [&str; 2] = ["authentication failed", "permission denied"];
+
 /// Snapshot that has begun to arrive.
 pub(super) struct Download {
     pub origin: Origin,
@@ -86,6 +89,7 @@ impl Download {
     pub async fn start(client: &Client, senders: Senders) -> Result<Self, Fatal> {
         let mut failures = Vec::new();
         let mut leaderless = Vec::new();
+        let mut is_denied = false;
         for mut member in client.each() {
             member.repeats = false;
             let status = member.call(Mode::Local, "Maintenance/Status", StatusRequest::default());
@@ -105,8 +109,15 @@ impl Download {
             };
             match started {
                 Ok(download) => return Ok(download),
-                Err(error) => failures.push(explained(&member, error)),
+                Err(error) => {
+                    is_denied |= DENIALS.iter().any(|denial| error.says(denial));
+                    failures.push(explained(&member, error));
+                }
             }
+        }
+        // A member that still admits the user has missed a change, and its old data would hide that.
+        if is_denied {
+            leaderless.clear();
         }
         leaderless.sort_by_key(|(_, status)| doubt(status).is_some());
         for (mut member, status) in leaderless {

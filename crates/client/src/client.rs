@@ -19,7 +19,7 @@ use tower::ServiceExt as _;
 
 use crate::{
     endpoint::{Access, Endpoint},
-    error::{Error, Exit, NO_LEADER, Result, Verdict},
+    error::{Error, Exit, Result, Verdict},
     failure::Unusable,
     login::{Login, NO_USER, Pass},
     tls::Protocol,
@@ -53,6 +53,16 @@ pub enum Mode {
     Write,
 }
 
+/// Use of the password in place of a token, for reads while no member can log the user in.
+enum Password {
+    /// The last request did not need it.
+    Unused,
+    /// The last request had this header.
+    Sent(http::HeaderValue),
+    /// The members ignore it, as etcd and earlier versions do.
+    Unsupported,
+}
+
 /// Client of a cluster.
 pub struct Client {
     /// Members to ask, the current one first. Never empty.
@@ -60,8 +70,7 @@ pub struct Client {
     access: Access,
     channel: Option<Channel>,
     pass: Pass,
-    /// User and password, if the last request had them in place of a token.
-    password: Option<http::HeaderValue>,
+    password: Password,
     /// Time to wait for the answer to each request.
     pub timeout: Duration,
     /// Whether a write has succeeded.
@@ -87,7 +96,7 @@ impl Client {
             access,
             channel: None,
             pass,
-            password: None,
+            password: Password::Unused,
             timeout,
             has_written: false,
             repeats: true,
@@ -126,7 +135,7 @@ impl Client {
             access,
             channel: None,
             pass,
-            password: None,
+            password: Password::Unused,
             timeout: self.timeout,
             has_written: false,
             repeats: true,
@@ -196,7 +205,7 @@ impl Client {
     /// after any failure, because every caller can fall back to gRPC.
     pub async fn page(&mut self, path: &str) -> Option<http::Response<Body>> {
         let mut request = http::Request::get(path);
-        if let Some(password) = &self.password {
+        if let Password::Sent(password) = &self.password {
             request = request.header("authorization", password);
         } else if let Some((_, token)) = self.pass.header() {
             request = request.header("authorization", format!("Bearer {}", token.to_str().ok()?));
@@ -253,9 +262,12 @@ impl Client {
     /// be repeated; otherwise returns the error to report when the time is up.
     fn judge(&mut self, mode: Mode, status: Option<Status>, last: Option<Error>) -> Result<Error> {
         let (verdict, error) = match status {
-            // etcd and earlier versions ignore the password, so the failed login is the cause.
-            Some(status) if self.password.is_some() && status.message().contains(NO_USER) => {
-                return self.judge(mode, Some(Status::unavailable(NO_LEADER)), last);
+            Some(status)
+                if matches!(self.password, Password::Sent(_))
+                    && status.message().contains(NO_USER) =>
+            {
+                self.password = Password::Unsupported;
+                return Ok(Status::unavailable("etcdserver: no leader").into());
             }
             Some(status) if self.renews_login(status.message()) => return Ok(status.into()),
             Some(status) => (Verdict::of(&status), status.into()),
@@ -276,32 +288,11 @@ impl Client {
 
     /// Connects and logs in. Returns the connection and the metadata of a request.
     async fn prepare(&mut self, mode: Mode) -> Result<(Channel, MetadataMap)> {
-        let mut channel = self.connect().await?;
-        let mut others = self.endpoints.len() - 1;
         let needs_leader = matches!(mode, Mode::Read | Mode::Write);
-        self.password = None;
-        while self.pass.is_missing(&self.endpoints[0]) {
-            let error = match self.endpoints[0].log_in(&mut self.pass).await {
-                Ok(()) => break,
-                Err(Unusable::Unfit(wrong)) if wrong.what.contains("authentication failed") => {
-                    return Err(wrong.into());
-                }
-                Err(Unusable::Unfit(failure)) => Error::refused(&failure.what),
-                Err(Unusable::Unreachable(cause)) => Error::refused(&cause),
-            };
-            // A login needs a leader. Without one, the member checks the password of each request.
-            if !needs_leader && error.says("no leader") {
-                self.password = self.endpoint().login().and_then(Login::basic);
-            }
-            if self.password.is_some() {
-                break;
-            }
-            self.fail_over();
-            others = others.checked_sub(1).ok_or(error)?;
-            channel = self.connect().await?;
-        }
+        self.log_in(needs_leader).await?;
+        let channel = self.connect().await?;
         let mut headers = http::HeaderMap::new();
-        if let Some(password) = &self.password {
+        if let Password::Sent(password) = &self.password {
             headers.insert(PASSWORD_METADATA, password.clone());
         } else if let Some((name, token)) = self.pass.header() {
             headers.insert(name, token.clone());
@@ -314,6 +305,42 @@ impl Client {
             headers.insert(STAMPS_METADATA, http::HeaderValue::from_static("true"));
         }
         Ok((channel, MetadataMap::from_headers(headers)))
+    }
+
+    /// Gets a token from the first member that gives one. If none can, a request that needs no leader
+    /// falls back to the password. That comes last, because such a member may know only a former one.
+    async fn log_in(&mut self, needs_leader: bool) -> Result<()> {
+        if matches!(self.password, Password::Sent(_)) {
+            self.password = Password::Unused;
+        }
+        if !self.pass.is_missing(&self.endpoints[0]) {
+            return Ok(());
+        }
+        let may_fall_back = !needs_leader && matches!(self.password, Password::Unused);
+        let password = self.endpoint().login().filter(|_| may_fall_back).and_then(Login::basic);
+        self.pass.waits_for_leader = password.is_none();
+        // The order of the endpoints that begins with the first member which can only read.
+        let mut fallback_order = None;
+        let mut error = self.late();
+        for _ in 0..self.endpoints.len() {
+            self.connect().await?;
+            error = match self.endpoints[0].log_in(&mut self.pass).await {
+                Ok(()) => return Ok(()),
+                Err(Unusable::Unfit(wrong)) if wrong.what.contains("authentication failed") => {
+                    return Err(wrong.into());
+                }
+                Err(Unusable::Unfit(failure)) => Error::refused(&failure.what),
+                Err(Unusable::Unreachable(cause)) => Error::refused(&cause),
+            };
+            if error.says("no leader") || error.says("not supported for learner") {
+                fallback_order.get_or_insert_with(|| self.endpoints.clone());
+            }
+            self.fail_over();
+        }
+        let (password, order) = password.zip(fallback_order).ok_or(error)?;
+        self.password = Password::Sent(password);
+        self.endpoints = order;
+        Ok(())
     }
 
     /// Returns a connection to the first member that greets. Goes on while some member is only

@@ -78,12 +78,9 @@ const REMEDIES: &[(&str, &str)] = &[
     ("not granted", "`metastore user get` and `metastore role get` show the grants"),
 ];
 
-/// Message of a member that knows no leader.
-pub(crate) const NO_LEADER: &str = "etcdserver: no leader";
-
 /// Messages of a member that did not carry out a request, but may later, or another member may.
 const NOT_APPLIED: [&str; 6] = [
-    NO_LEADER,
+    "etcdserver: no leader",
     "etcdserver: leader changed",
     "etcdserver: too many requests",
     "etcdserver: rpc not supported for learner",

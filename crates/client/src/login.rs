@@ -6,7 +6,7 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use http::{HeaderName, HeaderValue, header::AUTHORIZATION};
 use metastore_proto::etcdserverpb::{AuthenticateRequest, AuthenticateResponse};
 use tokio::sync::Mutex;
-use tonic::metadata::MetadataMap;
+use tonic::metadata::{MetadataMap, MetadataValue};
 
 use crate::{
     client::{Mode, channel, unary},
@@ -71,21 +71,30 @@ impl Login {
 
     /// Returns a newer token than the one that was refused. Asks the member unless another client
     /// has done so.
-    async fn after(&self, refused: u64, member: &Endpoint) -> Result<Given, Trouble> {
+    async fn after(
+        &self,
+        refused: u64,
+        member: &Endpoint,
+        metadata: MetadataMap,
+    ) -> Result<Given, Trouble> {
         let mut newest = self.newest.lock().await;
         if newest.number <= refused {
-            let token = self.authenticate(member).await?;
+            let token = self.authenticate(member, metadata).await?;
             *newest = Given { number: refused + 1, token };
         }
         Ok(newest.clone())
     }
 
     /// Asks a member for a token. Returns `None` if the cluster has no users.
-    async fn authenticate(&self, member: &Endpoint) -> Result<Option<String>, Trouble> {
+    async fn authenticate(
+        &self,
+        member: &Endpoint,
+        metadata: MetadataMap,
+    ) -> Result<Option<String>, Trouble> {
         let channel = channel(member.clone()).await.map_err(Trouble::Broken)?;
         let request =
             AuthenticateRequest { name: self.user.clone(), password: self.password.clone() };
-        match unary(channel, MetadataMap::new(), Mode::Read, AUTHENTICATE, request).await {
+        match unary(channel, metadata, Mode::Read, AUTHENTICATE, request).await {
             Ok(AuthenticateResponse { token, .. }) => Ok(Some(token)),
             Err(status) if status.message().contains(WITHOUT_USERS) => Ok(None),
             // Only errors of the transport have a source.
@@ -111,12 +120,21 @@ pub struct Pass {
     number: u64,
     is_valid: bool,
     value: Option<HeaderValue>,
+    /// Whether a login waits for an election to end. Otherwise it fails at once.
+    pub(crate) waits_for_leader: bool,
 }
 
 impl Pass {
     /// Creates the header for etcd's API: metadata `token`.
     pub fn grpc() -> Self {
-        Self { name: TOKEN, scheme: "", number: 0, is_valid: false, value: None }
+        Self {
+            name: TOKEN,
+            scheme: "",
+            number: 0,
+            is_valid: false,
+            value: None,
+            waits_for_leader: true,
+        }
     }
 
     /// Creates the header for metastore's own API: `Authorization: Bearer`.
@@ -135,7 +153,11 @@ impl Pass {
     /// When the member refuses the user, or does not answer.
     pub async fn log_in(&mut self, member: &Endpoint) -> Result<(), Trouble> {
         let Some(login) = member.login() else { return Ok(()) };
-        let given = login.after(self.number, member).await?;
+        let mut metadata = MetadataMap::new();
+        if !self.waits_for_leader {
+            metadata.insert("hasleader", MetadataValue::from_static("true"));
+        }
+        let given = login.after(self.number, member, metadata).await?;
         let value = given.token.map(|token| format!("{}{token}", self.scheme).try_into());
         self.value = value.transpose().map_err(Trouble::broken)?;
         (self.number, self.is_valid) = (given.number, true);

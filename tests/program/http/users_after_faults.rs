@@ -121,3 +121,39 @@ async fn a_password_in_a_call_counts_only_for_reading() {
     *range.metadata_mut() = metadata;
     assert_eq!(client.range(range).await.expect("a read").into_inner().count, 0);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_without_a_leader_is_the_last_to_judge_a_password() {
+    // A login that waited for a leader would outlast the client.
+    let mut former = Cluster::start_with(2, &[("--request-timeout", "60s")]).await;
+    former.http(1).put("key", "old").await;
+    let port = Port(former.node(1).client_port());
+    enable_users(port).await;
+    port.send("GET", "/key", &[LOGIN], b"").await.is(200);
+    former.node_mut(2).kill();
+    eventually("the leader is lost", async || {
+        let status = port.send("GET", "/-/status", &[LOGIN], b"").await.json();
+        (status["leader_id"] == 0).then_some(())
+    })
+    .await;
+    let leaderless = former.http(1).url();
+    assert_eq!(as_root(leaderless, &["get", "key", "--stale"]).trim(), "old");
+
+    // This server stands for the other members, which have gone on with a new password.
+    let server = Server::start().await;
+    let port = server.port();
+    port.put("/key", "new").await.is(204);
+    enable_users(port).await;
+    let token = log_in(port, ROOT).await;
+    let change = br#"{"name":"root","password":"new"}"#;
+    port.send("POST", "/v3/auth/user/changepw", &[("Authorization", &token)], change).await.is(200);
+
+    let both = format!("--endpoints={leaderless},{}", server.node.http().url());
+    assert_eq!(report(&["get", "key", "--stale", &both, "--user=root:new"]).trim(), "new");
+    let file = former.dir().join("backup.db").display().to_string();
+    for command in [["get", "key", "--stale"], ["snapshot", "save", &file]] {
+        let why = refusal(&[&command[..], &[&both, "--user=root:secret"]].concat());
+        assert!(why.contains("authentication failed"), "{why}");
+    }
+    report(&["snapshot", "save", &file, &both, "--user=root:new"]);
+}
