@@ -1,6 +1,6 @@
 //! Chooses the member that sends a snapshot.
 
-use std::{fmt, time::Duration};
+use std::{cmp::Reverse, fmt, time::Duration};
 
 use metastore_client::{Access, Client, Error, Mode};
 use tonic::Streaming;
@@ -85,7 +85,7 @@ pub(super) struct Download {
 
 impl Download {
     /// Asks the members in turn until one sends a snapshot. Those without a leader come last,
-    /// because they may lack acknowledged writes, and among them those in doubt.
+    /// because they may lack acknowledged writes: the newest first, and those in doubt last.
     pub async fn start(client: &Client, senders: Senders) -> Result<Self, Fatal> {
         let mut failures = Vec::new();
         let mut leaderless = Vec::new();
@@ -119,7 +119,9 @@ impl Download {
         if is_denied {
             leaderless.clear();
         }
-        leaderless.sort_by_key(|(_, status)| doubt(status).is_some());
+        leaderless.sort_by_key(|(_, status)| {
+            (doubt(status).is_some(), Reverse(status.raft_applied_index))
+        });
         for (mut member, status) in leaderless {
             match Self::request(&mut member, status).await {
                 Ok(download) => return Ok(download),

@@ -21,7 +21,7 @@ use crate::{
     endpoint::{Access, Endpoint},
     error::{Error, Exit, Result, Verdict},
     failure::Unusable,
-    login::{Login, NO_USER, Pass},
+    login::{NO_USER, Pass},
     tls::Protocol,
 };
 
@@ -36,6 +36,9 @@ const PING: Duration = Duration::from_secs(10);
 
 /// Time for the answer to a request of [`Mode::Patient`].
 const FOR_EVER: Duration = Duration::from_secs(365 * 24 * 3600);
+
+/// Time for which a login waits for an election, before a read falls back to the password.
+const ELECTION_WAIT: Duration = Duration::from_secs(5);
 
 /// Maximum size of one answer to a read.
 const MAX_ANSWER: usize = 64 << 20;
@@ -317,30 +320,60 @@ impl Client {
             return Ok(());
         }
         let may_fall_back = !needs_leader && matches!(self.password, Password::Unused);
-        let password = self.endpoint().login().filter(|_| may_fall_back).and_then(Login::basic);
-        self.pass.waits_for_leader = password.is_none();
-        // The order of the endpoints that begins with the first member which can only read.
-        let mut fallback_order = None;
-        let mut error = self.late();
-        for _ in 0..self.endpoints.len() {
-            self.connect().await?;
-            error = match self.endpoints[0].log_in(&mut self.pass).await {
-                Ok(()) => return Ok(()),
-                Err(Unusable::Unfit(wrong)) if wrong.what.contains("authentication failed") => {
-                    return Err(wrong.into());
+        let login = self.access.login.clone().filter(|_| may_fall_back);
+        let fallback = login.as_deref().and_then(|login| Some((login, login.basic()?)));
+        self.pass.waits_for_leader = fallback.is_none();
+        let mut others = self.endpoints.len() - 1;
+        while let Some(error) = self.ask_for_token().await? {
+            let can_read = error.says("no leader") || error.says("not supported for learner");
+            if let Some((login, password)) = fallback.as_ref().filter(|_| can_read) {
+                let order = self.endpoints.clone();
+                if !self.await_token(login.note_no_leader().await).await? {
+                    self.disconnect();
+                    self.endpoints = order;
+                    self.password = Password::Sent(password.clone());
                 }
-                Err(Unusable::Unfit(failure)) => Error::refused(&failure.what),
-                Err(Unusable::Unreachable(cause)) => Error::refused(&cause),
-            };
-            if error.says("no leader") || error.says("not supported for learner") {
-                fallback_order.get_or_insert_with(|| self.endpoints.clone());
+                break;
             }
             self.fail_over();
+            others = others.checked_sub(1).ok_or(error)?;
         }
-        let (password, order) = password.zip(fallback_order).ok_or(error)?;
-        self.password = Password::Sent(password);
-        self.endpoints = order;
         Ok(())
+    }
+
+    /// Asks the members in turn while an election may last, and each at least once. Returns whether
+    /// one has given a token. Frozen members do not use up the time that the request needs.
+    async fn await_token(&mut self, failing_since: Instant) -> Result<bool> {
+        let election_end = failing_since + ELECTION_WAIT.min(self.timeout / 2);
+        let limit = election_end.max(Instant::now() + GREETING.min(self.timeout / 2));
+        let asking = async {
+            loop {
+                for _ in 0..self.endpoints.len() {
+                    self.fail_over();
+                    if self.ask_for_token().await?.is_none() {
+                        return Ok(true);
+                    }
+                }
+                if Instant::now() >= election_end {
+                    return Ok(false);
+                }
+                sleep(PAUSE).await;
+            }
+        };
+        timeout_at(limit, asking).await.unwrap_or(Ok(false))
+    }
+
+    /// Logs in at the first member that greets. Returns why it gave no token, if another one may.
+    async fn ask_for_token(&mut self) -> Result<Option<Error>> {
+        self.connect().await?;
+        match self.endpoints[0].log_in(&mut self.pass).await {
+            Ok(()) => Ok(None),
+            Err(Unusable::Unfit(wrong)) if wrong.what.contains("authentication failed") => {
+                Err(wrong.into())
+            }
+            Err(Unusable::Unfit(failure)) => Ok(Some(Error::refused(&failure.what))),
+            Err(Unusable::Unreachable(cause)) => Ok(Some(Error::refused(&cause))),
+        }
     }
 
     /// Returns a connection to the first member that greets. Goes on while some member is only

@@ -5,7 +5,7 @@ use std::{error::Error as _, fmt};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use http::{HeaderName, HeaderValue, header::AUTHORIZATION};
 use metastore_proto::etcdserverpb::{AuthenticateRequest, AuthenticateResponse};
-use tokio::sync::Mutex;
+use tokio::{sync::Mutex, time::Instant};
 use tonic::metadata::{MetadataMap, MetadataValue};
 
 use crate::{
@@ -39,6 +39,8 @@ pub struct Login {
     user: String,
     password: String,
     newest: Mutex<Given>,
+    /// Time of the first login since `newest` that has failed for want of a leader.
+    failing_since: Mutex<Option<Instant>>,
 }
 
 /// Token that the cluster has given.
@@ -53,7 +55,12 @@ struct Given {
 impl Login {
     /// Creates a login, without asking a member yet.
     pub fn new(user: impl Into<String>, password: impl Into<String>) -> Self {
-        Self { user: user.into(), password: password.into(), newest: Mutex::default() }
+        Self {
+            user: user.into(),
+            password: password.into(),
+            newest: Mutex::default(),
+            failing_since: Mutex::default(),
+        }
     }
 
     /// Returns the user's name.
@@ -69,18 +76,25 @@ impl Login {
         (!self.user.contains(':')).then_some(value)
     }
 
-    /// Returns a newer token than the one that was refused. Asks the member unless another client
+    /// Notes a login that has found no leader. Returns since when logins fail so.
+    pub(crate) async fn note_no_leader(&self) -> Instant {
+        *self.failing_since.lock().await.get_or_insert_with(Instant::now)
+    }
+
+    /// Returns a newer token than the one that `pass` has. Asks the member unless another client
     /// has done so.
-    async fn after(
-        &self,
-        refused: u64,
-        member: &Endpoint,
-        metadata: MetadataMap,
-    ) -> Result<Given, Trouble> {
-        let mut newest = self.newest.lock().await;
+    async fn after(&self, pass: &Pass, member: &Endpoint) -> Result<Given, Trouble> {
+        let refused = pass.number;
+        let asking = self.authenticate(member, pass.waits_for_leader);
+        let mut newest = match self.newest.try_lock() {
+            Ok(newest) => newest,
+            Err(_) if pass.waits_for_leader => self.newest.lock().await,
+            // The other client may be waiting for a leader, so this one gets a token of its own.
+            Err(_) => return Ok(Given { number: refused, token: asking.await? }),
+        };
         if newest.number <= refused {
-            let token = self.authenticate(member, metadata).await?;
-            *newest = Given { number: refused + 1, token };
+            *newest = Given { number: refused + 1, token: asking.await? };
+            *self.failing_since.lock().await = None;
         }
         Ok(newest.clone())
     }
@@ -89,8 +103,12 @@ impl Login {
     async fn authenticate(
         &self,
         member: &Endpoint,
-        metadata: MetadataMap,
+        waits_for_leader: bool,
     ) -> Result<Option<String>, Trouble> {
+        let mut metadata = MetadataMap::new();
+        if !waits_for_leader {
+            metadata.insert("hasleader", MetadataValue::from_static("true"));
+        }
         let channel = channel(member.clone()).await.map_err(Trouble::Broken)?;
         let request =
             AuthenticateRequest { name: self.user.clone(), password: self.password.clone() };
@@ -153,11 +171,7 @@ impl Pass {
     /// When the member refuses the user, or does not answer.
     pub async fn log_in(&mut self, member: &Endpoint) -> Result<(), Trouble> {
         let Some(login) = member.login() else { return Ok(()) };
-        let mut metadata = MetadataMap::new();
-        if !self.waits_for_leader {
-            metadata.insert("hasleader", MetadataValue::from_static("true"));
-        }
-        let given = login.after(self.number, member, metadata).await?;
+        let given = login.after(self, member).await?;
         let value = given.token.map(|token| format!("{}{token}", self.scheme).try_into());
         self.value = value.transpose().map_err(Trouble::broken)?;
         (self.number, self.is_valid) = (given.number, true);

@@ -21,6 +21,19 @@ fn as_root(url: &str, command: &[&str]) -> String {
     report(&[command, &["--endpoints", url, "--user", "root:secret"]].concat())
 }
 
+/// Leaves member 1 of two with users and without a leader.
+async fn enable_users_and_lose_quorum(cluster: &mut Cluster) {
+    let port = Port(cluster.node(1).client_port());
+    enable_users(port).await;
+    port.send("GET", "/missing", &[LOGIN], b"").await.is(404);
+    cluster.node_mut(2).kill();
+    eventually("the leader is lost", async || {
+        let status = port.send("GET", "/-/status", &[LOGIN], b"").await.json();
+        (status["leader_id"] == 0).then_some(())
+    })
+    .await;
+}
+
 #[tokio::test]
 async fn a_replay_of_the_log_brings_no_token_back() {
     let mut server = Server::start().await;
@@ -127,15 +140,7 @@ async fn a_member_without_a_leader_is_the_last_to_judge_a_password() {
     // A login that waited for a leader would outlast the client.
     let mut former = Cluster::start_with(2, &[("--request-timeout", "60s")]).await;
     former.http(1).put("key", "old").await;
-    let port = Port(former.node(1).client_port());
-    enable_users(port).await;
-    port.send("GET", "/key", &[LOGIN], b"").await.is(200);
-    former.node_mut(2).kill();
-    eventually("the leader is lost", async || {
-        let status = port.send("GET", "/-/status", &[LOGIN], b"").await.json();
-        (status["leader_id"] == 0).then_some(())
-    })
-    .await;
+    enable_users_and_lose_quorum(&mut former).await;
     let leaderless = former.http(1).url();
     assert_eq!(as_root(leaderless, &["get", "key", "--stale"]).trim(), "old");
 
@@ -156,4 +161,20 @@ async fn a_member_without_a_leader_is_the_last_to_judge_a_password() {
         assert!(why.contains("authentication failed"), "{why}");
     }
     report(&["snapshot", "save", &file, &both, "--user=root:new"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn of_members_without_a_leader_the_newest_is_saved() {
+    // Each cluster stands for a member that is cut off from the other.
+    let mut clusters = [Cluster::start(2).await, Cluster::start(2).await];
+    for number in 0..20 {
+        clusters[1].http(1).put(&format!("key-{number}"), "value").await;
+    }
+    for cluster in &mut clusters {
+        enable_users_and_lose_quorum(cluster).await;
+    }
+    let both = format!("{},{}", clusters[0].http(1).url(), clusters[1].http(1).url());
+    let file = clusters[0].dir().join("backup.db").display().to_string();
+    let saved = as_root(&both, &["snapshot", "save", &file]);
+    assert!(saved.contains("20 records of keys"), "{saved}");
 }
