@@ -203,6 +203,8 @@ async fn answer<S: Sink<Message> + Unpin>(
     outgoing: &mut S,
 ) -> Result<(), S::Error> {
     let mut pings = interval(PING_INTERVAL);
+    // Skips the first tick, which is due at once and would race with the first answers.
+    pings.reset();
     let mut recheck = gateway.calls.recheck(Method::at(route.method), &admission);
     let mut arrival = pin!(recheck.during(async { (asked.recv().await, asked) }));
     let (first, asked) = loop {

@@ -1,6 +1,6 @@
 //! JSON gateway of etcd.
 
-use std::time::Duration;
+use std::{future::ready, time::Duration};
 
 use futures_util::{SinkExt as _, StreamExt as _};
 use serde_json::{Value, json};
@@ -220,15 +220,18 @@ pub async fn web_socket(
     Ok(client_async(request, stream).await?.0)
 }
 
+/// Returns the next message of a WebSocket. Skips pings, which may come at any time.
+async fn next_message(socket: &mut WebSocketStream<TcpStream>) -> Message {
+    let mut messages = socket.filter(|message| ready(!matches!(message, Ok(Message::Ping(_)))));
+    let message = timeout(DEADLINE, messages.next()).await.expect("in time");
+    message.expect("the connection is open").expect("a message")
+}
+
 /// Returns the next JSON message of a WebSocket.
 pub async fn told(socket: &mut WebSocketStream<TcpStream>) -> Value {
-    loop {
-        let message = timeout(DEADLINE, socket.next()).await.expect("in time");
-        match message.expect("the watch goes on").expect("a message") {
-            Message::Text(text) => return serde_json::from_str(&text).expect("JSON"),
-            Message::Ping(_) => {}
-            other => panic!("not a message of JSON: {other:?}"),
-        }
+    match next_message(socket).await {
+        Message::Text(text) => serde_json::from_str(&text).expect("JSON"),
+        other => panic!("not a message of JSON: {other:?}"),
     }
 }
 
@@ -258,8 +261,8 @@ async fn watches_work_over_a_websocket() {
         assert_eq!(told(&mut socket).await["result"]["watch_id"], id.to_string());
     }
     socket.close(None).await.expect("close");
-    let end = timeout(DEADLINE, socket.next()).await.expect("in time");
-    assert!(matches!(end, Some(Ok(Message::Close(_)))), "the node agrees: {end:?}");
+    let end = next_message(&mut socket).await;
+    assert!(end.is_close(), "the node agrees: {end:?}");
     eventually("the end of its watches", async || {
         let metrics = String::from_utf8(port.get("/metrics").await.body).expect("text");
         metrics.contains("\nmetastore_watches 0\n").then_some(())
@@ -274,8 +277,8 @@ async fn websocket_reports_errors_and_refuses_foreign_origins() {
     let mut socket = web_socket(port, "/v3/watch", &[]).await.expect("a WebSocket");
     socket.send(Message::text("nonsense")).await.expect("send");
     assert_eq!(told(&mut socket).await["code"], 3);
-    let end = timeout(DEADLINE, socket.next()).await.expect("in time");
-    assert!(matches!(end, Some(Ok(Message::Close(_)))), "{end:?}");
+    let end = next_message(&mut socket).await;
+    assert!(end.is_close(), "{end:?}");
 
     let status = |refused: Result<_, Error>| match refused {
         Err(Error::Http(answer)) => answer.status().as_u16(),
