@@ -31,8 +31,9 @@ impl Rotation {
     /// Saves a snapshot from a member. Deletes old ones only once it is checked and durable.
     ///
     /// # Errors
-    /// Fails as [`Save::run`] does, if all members that answer are in doubt, if another command saves
-    /// to the directory, or if an old file cannot be deleted.
+    /// Fails as [`Save::run`] does, if all members that answer are in doubt, if unconfirmed data are
+    /// older than the newest file, if another command saves to the directory, or if an old file cannot
+    /// be deleted.
     pub fn save(self, source: Source) -> Result<Report, Fatal> {
         check_path("--dir", &self.dir)?;
         if self.keep == Some(0) {
@@ -47,7 +48,8 @@ impl Rotation {
         old.retain(|name| is_own(name));
         old.sort();
         let file = self.dir.join(name_at(OffsetDateTime::now_utc()));
-        let mut report = Save { file, source }.run_from(Senders::Undoubted)?;
+        let earlier: Vec<_> = old.iter().map(|name| self.dir.join(name)).collect();
+        let mut report = Save { file, source }.run_from(Senders::Undoubted, &earlier)?;
         // The new file is not in the list, so it stays even if the clock was set back.
         let excess = self.keep.map_or(0, |keep| old.len().saturating_sub(keep - 1));
         let mut deleted = Vec::new();

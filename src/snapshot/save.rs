@@ -45,10 +45,11 @@ impl Save {
     /// Fails if the file exists or cannot be written, if the member cannot be reached or does not
     /// create a snapshot, or if the received data are damaged.
     pub fn run(self) -> Result<Report, Fatal> {
-        self.run_from(Senders::Any)
+        self.run_from(Senders::Any, &[])
     }
 
-    pub(super) fn run_from(self, senders: Senders) -> Result<Report, Fatal> {
+    /// Saves a snapshot that supersedes the `earlier` files, which are in order of time.
+    pub(super) fn run_from(self, senders: Senders, earlier: &[PathBuf]) -> Result<Report, Fatal> {
         let client = self.source.client()?;
         if self.is_for_output() {
             let (origin, len) = receive_into(&client, senders, &output()?, "standard output")?;
@@ -60,7 +61,7 @@ impl Save {
         let part = self.part()?;
         let (origin, _) =
             receive_into(&client, senders, part.as_file(), &part.path().display().to_string())?;
-        self.finish(part, &origin)
+        self.finish(part, &origin, earlier)
     }
 
     /// Returns whether the snapshot goes to standard output. The report must then go elsewhere.
@@ -99,8 +100,17 @@ impl Save {
     }
 
     /// Validates the received file, makes it durable and gives it its final name.
-    fn finish(&self, part: NamedTempFile, origin: &Origin) -> Result<Report, Fatal> {
+    fn finish(
+        &self,
+        part: NamedTempFile,
+        origin: &Origin,
+        earlier: &[PathBuf],
+    ) -> Result<Report, Fatal> {
         let (_, contents) = contents(part.path())?;
+        // With a quorum, a lower revision is the result of a restore.
+        if !origin.is_confirmed {
+            check_not_older(contents.revision(), origin, earlier)?;
+        }
         let len = part.as_file().metadata().map_err(|e| self.unwritable(e))?.len();
         part.as_file().sync_all().map_err(|e| self.unwritable(e))?;
         part.persist_noclobber(&self.file).map_err(|e| self.unwritable(e.error))?;
@@ -126,6 +136,24 @@ impl Save {
             format!("cannot write the snapshot {}: {cause}", self.file.display()),
             "check the directory, its permissions and the free space",
         )
+    }
+}
+
+/// Refuses a revision below that of the newest readable file. A restore would take the new file in
+/// its place, and `--keep` may delete it.
+fn check_not_older(revision: u64, origin: &Origin, earlier: &[PathBuf]) -> Result<(), Fatal> {
+    let revision_of = |file| contents(file).ok().map(|(_, contents)| contents.revision());
+    match earlier.iter().rev().find_map(|file| Some((file, revision_of(file)?))) {
+        Some((file, saved)) if revision < saved => Err(Fatal::new(
+            format!(
+                "{} has revision {saved}, but the member at {} has only {revision}, which no quorum \
+                 confirms",
+                file.display(),
+                origin.endpoint
+            ),
+            "name all members with --endpoints; to save its data anyway, name a file instead of --dir",
+        )),
+        _ => Ok(()),
     }
 }
 

@@ -9,7 +9,10 @@ use super::Report;
 use crate::{
     config::normalize_url,
     error::Fatal,
-    proto::etcdserverpb::{SnapshotRequest, SnapshotResponse, StatusRequest, StatusResponse},
+    proto::etcdserverpb::{
+        RangeRequest, RangeResponse, SnapshotRequest, SnapshotResponse, StatusRequest,
+        StatusResponse,
+    },
 };
 
 /// Cluster to save.
@@ -48,11 +51,14 @@ pub(super) enum Senders {
     Undoubted,
 }
 
-/// Member that has sent a snapshot.
+/// Member that is asked for a snapshot.
 pub(super) struct Origin {
     pub endpoint: String,
     cluster_id: u64,
+    applied_index: u64,
     doubt: Option<String>,
+    /// Whether a quorum has confirmed that the member has all acknowledged writes.
+    pub is_confirmed: bool,
 }
 
 impl Origin {
@@ -62,7 +68,11 @@ impl Origin {
         if let Some(doubt) = &self.doubt {
             report.text += "\nthe member is in doubt, so its cluster may have other data";
             report.json["doubt"] = doubt.as_str().into();
+        } else if !self.is_confirmed {
+            report.text +=
+                "\nno quorum has confirmed the data, so they may lack acknowledged writes";
         }
+        report.json["confirmed"] = self.is_confirmed.into();
         report.with_cluster_id(self.cluster_id)
     }
 }
@@ -73,9 +83,6 @@ impl fmt::Display for Origin {
     }
 }
 
-/// Errors with which a member refuses the user.
-const DENIALS: [&str; 2] = ["authentication failed", "permission denied"];
-
 /// Snapshot that has begun to arrive.
 pub(super) struct Download {
     pub origin: Origin,
@@ -84,46 +91,37 @@ pub(super) struct Download {
 }
 
 impl Download {
-    /// Asks the members in turn until one sends a snapshot. Those without a leader come last,
+    /// Asks the members in turn until one sends a snapshot. Those that no quorum confirms come last,
     /// because they may lack acknowledged writes: the newest first, and those in doubt last.
     pub async fn start(client: &Client, senders: Senders) -> Result<Self, Fatal> {
         let mut failures = Vec::new();
-        let mut leaderless = Vec::new();
+        let mut unconfirmed = Vec::new();
         let mut is_denied = false;
         for mut member in client.each() {
             member.repeats = false;
-            let status = member.call(Mode::Local, "Maintenance/Status", StatusRequest::default());
-            let started = match status.await {
-                Ok(status) if senders == Senders::Undoubted && doubt(&status).is_some() => {
-                    Err(Error::failed(
-                        format!("the member at {} is in doubt", member.endpoint()),
-                        "see `metastore status`; to save its data anyway, name a file instead of --dir",
-                    ))
-                }
-                Ok(status @ StatusResponse { leader: 0, .. }) => {
-                    leaderless.push((member, status));
+            let started = match examine(&mut member, senders).await {
+                Ok(origin) if origin.is_confirmed => Self::request(&mut member, origin).await,
+                Ok(origin) => {
+                    unconfirmed.push((member, origin));
                     continue;
                 }
-                Ok(status) => Self::request(&mut member, status).await,
                 Err(error) => Err(error),
             };
             match started {
                 Ok(download) => return Ok(download),
                 Err(error) => {
-                    is_denied |= DENIALS.iter().any(|denial| error.says(denial));
+                    is_denied |= is_denial(&error);
                     failures.push(explained(&member, error));
                 }
             }
         }
         // A member that still admits the user has missed a change, and its old data would hide that.
         if is_denied {
-            leaderless.clear();
+            unconfirmed.clear();
         }
-        leaderless.sort_by_key(|(_, status)| {
-            (doubt(status).is_some(), Reverse(status.raft_applied_index))
-        });
-        for (mut member, status) in leaderless {
-            match Self::request(&mut member, status).await {
+        unconfirmed.sort_by_key(|(_, it)| (it.doubt.is_some(), Reverse(it.applied_index)));
+        for (mut member, origin) in unconfirmed {
+            match Self::request(&mut member, origin).await {
                 Ok(download) => return Ok(download),
                 Err(error) => failures.push(explained(&member, error)),
             }
@@ -133,14 +131,45 @@ impl Download {
         Err(Fatal::new(format!("cannot get a snapshot: {}", causes.join(", and ")), remedy))
     }
 
-    async fn request(member: &mut Client, status: StatusResponse) -> Result<Self, Error> {
+    async fn request(member: &mut Client, origin: Origin) -> Result<Self, Error> {
         let request = || futures_util::stream::iter([SnapshotRequest::default()]);
         let (first, rest) = member.stream(Mode::Patient, "Maintenance/Snapshot", request).await?;
-        let cluster_id = status.header.map_or(0, |header| header.cluster_id);
-        let doubt = doubt(&status).cloned();
-        let origin = Origin { endpoint: member.endpoint().to_string(), cluster_id, doubt };
         Ok(Self { origin, first, rest })
     }
+}
+
+/// Asks a member how current its data are. Fails if it is not among the `senders`.
+async fn examine(member: &mut Client, senders: Senders) -> Result<Origin, Error> {
+    let status = member.call(Mode::Local, "Maintenance/Status", StatusRequest::default()).await?;
+    let doubt = doubt(&status).cloned();
+    if senders == Senders::Undoubted && doubt.is_some() {
+        return Err(Error::failed(
+            format!("the member at {} is in doubt", member.endpoint()),
+            "see `metastore status`; to save its data anyway, name a file instead of --dir",
+        ));
+    }
+    Ok(Origin {
+        endpoint: member.endpoint().to_string(),
+        cluster_id: status.header.map_or(0, |header| header.cluster_id),
+        applied_index: status.raft_applied_index,
+        doubt,
+        is_confirmed: status.leader != 0 && confirm(member).await?,
+    })
+}
+
+/// Returns whether a member answers a linearizable read. To know a leader is not enough: the member
+/// may lag by days, or may just have been cut off.
+async fn confirm(member: &mut Client) -> Result<bool, Error> {
+    let read = RangeRequest { key: "\0".into(), count_only: true, ..RangeRequest::default() };
+    match member.call::<_, RangeResponse>(Mode::Read, "KV/Range", read).await {
+        Err(error) if is_denial(&error) => Err(error),
+        answer => Ok(answer.is_ok()),
+    }
+}
+
+/// Returns whether a member has refused the user.
+fn is_denial(error: &Error) -> bool {
+    error.says("authentication failed") || error.says("permission denied")
 }
 
 /// Returns why a member is in doubt. The other errors in a status are etcd's: no leader, and alarms.

@@ -178,3 +178,24 @@ async fn of_members_without_a_leader_the_newest_is_saved() {
     let saved = as_root(&both, &["snapshot", "save", &file]);
     assert!(saved.contains("20 records of keys"), "{saved}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_password_is_enough_to_read_and_save_a_learner() {
+    let mut cluster = Cluster::start(1).await;
+    let peer_url = cluster.prepare_joiner(2).peer_url();
+    cluster.http(1).add_member(2, &peer_url, true).await;
+    cluster.node_mut(2).spawn();
+    cluster.http(1).put("key", "value").await;
+    assert_eq!(cluster.http(2).get("key").await.as_deref(), Some("value"));
+    enable_users(Port(cluster.node(1).client_port())).await;
+    Port(cluster.node(2).client_port()).send("GET", "/key", &[LOGIN], b"").await.is(200);
+
+    let learner = cluster.http(2).url();
+    assert_eq!(as_root(learner, &["get", "key", "--stale"]).trim(), "value");
+    let dir = cluster.dir().join("back-ups").display().to_string();
+    let save = ["snapshot", "save", "--dir", &dir];
+    assert!(as_root(learner, &save).contains("1 records of keys"));
+    let voter = cluster.http(1).url();
+    let saved = as_root(&format!("{learner},{voter}"), &save);
+    assert!(saved.contains(voter) && !saved.contains("may lack"), "{saved}");
+}

@@ -46,6 +46,34 @@ async fn old_snapshots_are_deleted_only_after_a_good_new_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn only_a_quorum_lets_an_older_revision_displace_a_newer_one() {
+    // `behind` stands for a member that has missed the writes to `ahead`, or for a restored cluster.
+    let ahead = Cluster::start(1).await;
+    let mut behind = Cluster::start_with(2, &[("--request-timeout", "2s")]).await;
+    ahead.http(1).put("key", "value").await;
+    let dir = ahead.dir().join("back-ups");
+    let behind_url = behind.http(1).url().to_owned();
+    let both = format!("{behind_url},{}", ahead.http(1).url());
+    let save = |urls| ["snapshot", "save", "--keep=1", "--dir", path(&dir), "--endpoints", urls];
+    report(&save(ahead.http(1).url()));
+    assert!(report(&save(&behind_url)).contains("0 records of keys"));
+
+    // The member still names a leader at first.
+    behind.node_mut(2).kill();
+    assert!(report(&save(&both)).contains("1 records of keys"));
+    fs::write(dir.join("snapshot-99990101T000000.000Z.db"), "damaged").expect("a file");
+    let before = names(&dir);
+    let why = refusal(&save(&behind_url));
+    assert!(why.contains(&before[0]) && why.contains("revision 2"), "{why}");
+    assert_eq!(names(&dir), before);
+
+    fs::remove_file(dir.join(&before[0])).expect("a deletion");
+    for _ in 0..2 {
+        assert!(report(&save(&behind_url)).contains("may lack acknowledged writes"));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn verify_counts_a_restored_copy_and_refuses_damage() {
     let cluster = Cluster::start(1).await;
     let mut saved = client(cluster.node(1).client_port()).await;
