@@ -46,8 +46,8 @@ async fn ask(client: &PeerClient, listed: &Initial) -> Result<Initial, Fatal> {
     let mut failures = Vec::new();
     let mut mismatch = None;
     let mut bound = None;
-    let mut remedy =
-        "list the running members in --initial-cluster, or write --initial-cluster-state=new";
+    let mut remedy = "mend that cause, and list the running members in --initial-cluster; \
+        --initial-cluster-state=new is only for a cluster that has never run";
     for url in others.flat_map(Member::peer_urls) {
         let answer = client.hello(&url).await;
         match answer.map(|hello| running_members(hello, &url)) {
