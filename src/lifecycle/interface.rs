@@ -2,13 +2,15 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use super::{Applicant, Forks, Lineage, Survey};
+use super::{Applicant, Forks, Lineage, Report, Survey};
 #[cfg(doc)]
 use super::{Lifecycle, forced_members};
 use crate::{
     config::ClusterEntry,
     error::Fatal,
-    proto::{Admission, Application, FoundingRecord, Identity, JoinResponse, Members},
+    proto::{
+        Admission, Application, FoundingHello, FoundingRecord, Identity, JoinResponse, Members,
+    },
     raftlog::{Agreement, DurableState, PeerStates, TermHistory},
 };
 
@@ -110,6 +112,8 @@ pub enum Event {
     CallersAwaited,
     /// This peer has refused a stream, because it knows that this member has had this state.
     Outdated(u64, DurableState),
+    /// A member has sent its report by [`Effect::NotifyRival`].
+    Notified(Box<Report>),
     /// This member has applied its own removal.
     Removed,
 }
@@ -151,6 +155,9 @@ pub enum Effect {
     AskToBind(String, u64),
     /// Ask the leader at this URL for a place in its cluster.
     AskForAdmission(String, Application),
+    /// Send this member's report to the rival at this URL. Only a side with a quorum does so. Each
+    /// survey repeats it, so it may be lost.
+    NotifyRival(String, Box<FoundingHello>),
     /// Pass the members that a peer of the same side knows to the transport.
     Learn(Members),
     /// Say what the start waits for.

@@ -14,6 +14,8 @@
 //! Older copies that have gone on keep their lineage, so the [`TermHistory`] must fit too.
 //! Members of a real etcd form a side of their own.
 //!
+//! Calls may work in one direction only. So a side that outranks a rival also *notifies* it.
+//!
 //! # Rules
 //!
 //! 1. Two rivals that can talk never both acknowledge writes. One that is outranked stops for good.
@@ -174,6 +176,7 @@ impl Lifecycle {
             Event::CallersAwaited => self.awaits_callers = false,
             // The peer may be a rival, whose memory does not count. The next survey shows that.
             Event::Outdated(peer, known) => _ = self.refusals.learn(peer, &known),
+            Event::Notified(rival) => self.review_notice(&rival, effects),
             Event::Removed => self.leave(effects),
         }
     }

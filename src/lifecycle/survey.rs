@@ -190,6 +190,11 @@ impl Survey {
         })
     }
 
+    /// Returns all reports, with their URLs.
+    pub(super) fn reports(&self) -> impl Iterator<Item = (&String, &Report)> {
+        self.0.iter().filter_map(|(url, answer)| Some((url, answer.as_ref().ok()?)))
+    }
+
     /// Returns the reports that fit this one.
     pub(super) fn side_of(&self, member: &Report) -> impl Iterator<Item = &Report> + Clone {
         self.running(None).filter(|report| report.is_on_side_of(member))
@@ -197,8 +202,7 @@ impl Survey {
 
     /// Returns the members on this one's side that take themselves for the leader, with their URLs.
     pub(super) fn leaders_of(&self, member: &Report) -> impl Iterator<Item = (&String, &Report)> {
-        let reports = self.0.iter().filter_map(|(url, answer)| Some((url, answer.as_ref().ok()?)));
-        reports.filter(|(_, report)| report.hello.is_leader && report.is_on_side_of(member))
+        self.reports().filter(|(_, report)| report.hello.is_leader && report.is_on_side_of(member))
     }
 
     /// Returns whether a majority of the voters on a member's side has answered, or is `asker`.

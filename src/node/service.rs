@@ -12,7 +12,7 @@ use super::{
     start::driver::Driver,
 };
 use crate::{
-    lifecycle::{Event, Lifecycle, Lineage},
+    lifecycle::{Event, Lifecycle, Lineage, Report},
     machine,
     metrics::Metrics,
     proto::{
@@ -53,6 +53,10 @@ impl PeerService for Service {
 
     fn called(&self, cluster_id: u64, url: String) {
         self.lifecycle.notify(Event::Called(cluster_id, url));
+    }
+
+    fn notified(&self, rival: FoundingHello) {
+        self.lifecycle.notify(Event::Notified(Box::new(Report::new(rival, None))));
     }
 
     fn admits_lineage(&self, theirs: &str, is_member: bool, _: &Directory) -> bool {

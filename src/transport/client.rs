@@ -205,6 +205,15 @@ impl PeerClient {
         answer(request.body(body), None).await
     }
 
+    /// Sends this member's report to a member whose side it outranks.
+    ///
+    /// # Errors
+    /// Fails if no answer arrives within two seconds, or if the peer's version does not support the call.
+    pub async fn notify_rival(&self, url: &str, own: &FoundingHello) -> Result<(), CallError> {
+        let request = self.http.post(format!("{url}/raft/rival")).timeout(QUESTION_TIMEOUT);
+        answer(request.body(own.encode_to_vec()), None).await
+    }
+
     /// Asks the peer to bind this member's incarnation to its id.
     ///
     /// # Errors

@@ -1,9 +1,9 @@
 //! Request handlers of the peer port.
 //!
 //! `Server::admit` guards every handler that can reach raft, except `admission` and `join`, with
-//! which a new member introduces itself. `admit` accepts a request only from a member of this
-//! cluster, with the incarnation that is bound to its id, and only if the request is meant for this
-//! member.
+//! which a new member introduces itself, and `rival`, whose sender is on another side. `admit` accepts
+//! a request only from a member of this cluster, with the incarnation that is bound to its id, and only
+//! if the request is meant for this member.
 
 mod snapshots;
 
@@ -109,6 +109,7 @@ pub fn router(service: Arc<dyn PeerService>, client: PeerClient, options: Server
         .route("/raft/join", post(join))
         .route("/raft/founding", get(founding).post(decline))
         .route("/raft/founders", get(founders))
+        .route("/raft/rival", post(rival))
         .route("/raft/members", get(members))
         .route("/raft/report", get(report))
         .route("/raft/progress", get(progress))
@@ -254,6 +255,15 @@ async fn decline(State(server): ServerState, request: Request) -> Result<Respons
 
 async fn founders(State(server): ServerState) -> Response {
     encode(&server.service.founders())
+}
+
+/// Members of earlier versions answer this call with 404.
+async fn rival(State(server): ServerState, request: Request) -> Result<(), Refusal> {
+    let _turn = server.joining_turn()?;
+    let hello = decode(request, MAX_CALL_BYTES).await?;
+    let service = Arc::clone(&server.service);
+    let noted = tokio::task::spawn_blocking(move || service.notified(hello)).await;
+    noted.map_err(|_| Refusal::new(StatusCode::SERVICE_UNAVAILABLE, "this member is stopping"))
 }
 
 async fn members(State(server): ServerState, headers: HeaderMap) -> Result<Response, Refusal> {

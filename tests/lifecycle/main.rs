@@ -9,6 +9,7 @@ mod admission;
 mod beside_etcd;
 mod healing;
 mod older_copies;
+mod one_way;
 mod raft;
 mod rules;
 mod walks;

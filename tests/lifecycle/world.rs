@@ -167,6 +167,8 @@ pub struct Machine {
     pub runs_etcd: bool,
     /// Side of a network partition.
     pub is_cut_off: bool,
+    /// Whether only machines behind the same firewall can call it.
+    pub is_firewalled: bool,
     /// Number of durable steps after which the process crashes, once.
     pub fuse: Option<usize>,
     /// Whether the process has crashed, so that its supervisor starts it again.
@@ -226,7 +228,8 @@ pub fn url(machine: usize) -> String {
 
 /// Returns the index of the machine at a URL.
 pub fn machine_at(url: &str) -> usize {
-    usize::from(url.as_bytes()["http://".len()] - b'0')
+    let (_, host) = url.split_once("://").expect("a scheme");
+    usize::from(host.as_bytes()[0] - b'0')
 }
 
 pub fn listed(members: &Members) -> Vec<ClusterEntry> {
@@ -259,6 +262,7 @@ impl World {
                 copy: None,
                 runs_etcd: false,
                 is_cut_off: false,
+                is_firewalled: false,
                 fuse: None,
                 has_crashed: false,
             }
@@ -301,8 +305,10 @@ impl World {
 
     /// Returns whether a process on one machine reaches a process on the other.
     pub fn reaches(&self, from: usize, to: usize) -> bool {
-        let is_up = |at: usize| self.machines[at].process.is_some();
-        is_up(from) && is_up(to) && self.machines[from].is_cut_off == self.machines[to].is_cut_off
+        let from = &self.machines[from];
+        let to = &self.machines[to];
+        let is_open = from.is_cut_off == to.is_cut_off && (from.is_firewalled || !to.is_firewalled);
+        is_open && from.process.is_some() && to.process.is_some()
     }
 
     fn reaches_etcd(&self, from: usize, to: usize) -> bool {
@@ -431,6 +437,12 @@ impl World {
                 if let Some((data, members)) = self.machines[at].disk.data.as_mut().zip(members) {
                     data.meet(&members);
                     data.joined = Arc::new(members);
+                }
+            }
+            Effect::NotifyRival(host, hello) => {
+                let rival = machine_at(&host);
+                if self.reaches(at, rival) {
+                    self.deliver(rival, Event::Notified(Box::new(Report::new(*hello, None))));
                 }
             }
             Effect::AskToDecline(record, founders) => {

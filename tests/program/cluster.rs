@@ -15,7 +15,7 @@ mod leadership;
 mod load;
 mod locks;
 mod membership;
-mod older_copies;
+pub mod older_copies;
 mod quota;
 mod slow_requests;
 mod space;

@@ -119,6 +119,11 @@ impl Surveyor {
                 let answer = self.parts.client.apply(&url, &application).await;
                 return Ok(Some(Event::AdmissionAnswered(answer.map_err(|it| it.to_string()))));
             }
+            Effect::NotifyRival(url, hello) => {
+                // A former member's machine may be dead, and must not delay the next survey.
+                let client = self.parts.client.clone();
+                tokio::spawn(async move { client.notify_rival(&url, &hello).await });
+            }
             _ => {}
         }
         Ok(None)

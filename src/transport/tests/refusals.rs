@@ -53,7 +53,7 @@ async fn each_missing_or_malformed_header_is_refused() {
 #[tokio::test(flavor = "multi_thread")]
 async fn web_pages_are_refused() {
     let (_one, two) = pair();
-    for path in GATED.into_iter().chain(["/raft/join", "/raft/founding"]) {
+    for path in GATED.into_iter().chain(["/raft/join", "/raft/founding", "/raft/rival"]) {
         let request = two.post(path, 1).header("origin", "http://page.example");
         assert_eq!(status(request).await, StatusCode::FORBIDDEN, "{path}");
     }
@@ -62,7 +62,7 @@ async fn web_pages_are_refused() {
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_in_an_unknown_protocol_are_refused() {
     let (_one, two) = pair();
-    let ungated = ["/raft/join", "/raft/founding", "/raft/members"];
+    let ungated = ["/raft/join", "/raft/founding", "/raft/members", "/raft/rival"];
     let newer = PROTOCOL.newest() + 1;
     for path in GATED.into_iter().chain(ungated) {
         for protocol in

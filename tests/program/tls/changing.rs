@@ -16,6 +16,7 @@ use super::{
     peers::{certify, list},
     process::{Cluster, DEADLINE, Endpoint, eventually},
 };
+use crate::cluster::older_copies::assert_doubts;
 
 /// Pause after a failed attempt to write.
 const PAUSE: Duration = Duration::from_millis(10);
@@ -188,6 +189,41 @@ async fn a_former_https_url_never_accepts_plain_connections() {
     cluster.node(2).wait_log("so it also listens at https://").await;
     let plain = Endpoint::new(2, cluster.node(2).peer_port);
     plain.expect(400, Method::GET, "/raft/founding", "").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_forced_member_with_another_scheme_stops_the_former_members() {
+    for (before, after) in [("http", "https"), ("https", "http")] {
+        let mut cluster = Cluster::new(3);
+        let authority = Authority::new(cluster.dir(), "ca");
+        let files = authority.issue("member", |_| {});
+        let urls = list(&cluster, before);
+        for id in 1..=3 {
+            if id == 1 || before == "https" {
+                certify(&mut cluster, id, &authority, &files);
+            }
+            cluster.node_mut(id).set("--cluster", urls.clone());
+        }
+        cluster.start_all().await;
+        (1..=3).for_each(|id| cluster.node_mut(id).kill());
+        cluster.node_mut(1).set("--force-new-cluster", "true");
+        cluster.node_mut(1).start().await;
+        let moved = cluster.prepare_joiner(4).peer_url().replace("http", after);
+        let body = format!("{{\"peer_url\":\"{moved}\"}}");
+        cluster.http(1).expect(204, Method::PUT, "/-/members/1", &body).await;
+        let survivor = cluster.node_mut(1);
+        survivor.stop().await;
+        survivor.set("--cluster", moved);
+        survivor.start().await;
+
+        (2..=3).for_each(|id| cluster.node_mut(id).spawn());
+        for id in 2..=3 {
+            let mark = cluster.node(id).data().join("superseded");
+            eventually("the former member gives up", async || mark.exists().then_some(())).await;
+            assert_doubts(&cluster, id, "force").await;
+        }
+        cluster.http(1).put("key", "forced").await;
+    }
 }
 
 /// Stops the writers, and checks that every acknowledged key is there.
