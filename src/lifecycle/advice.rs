@@ -15,7 +15,7 @@ const CHANGE_SIDES: &str = "to let it join the other side, remove its id there i
 
 /// Ways to read the data of a member in doubt.
 const KEEP: &str = "keep its data directory, which may hold writes that the others lack (stale \
-    reads and `snapshot save` show its state; with a password, read it over HTTP)";
+    reads and `snapshot save` show its state)";
 
 /// Ways to continue from a single member.
 const RECOVER: &str = "restore its snapshot, or start it once with --force-new-cluster";
@@ -161,6 +161,19 @@ pub(super) fn rival_with_quorum(rival: &Report, own: &Report) -> String {
          of the side that is wrong, and the other side serves by itself if it has a quorum; \
          {alone}{CHANGE_SIDES}",
         two_sides(rival, own)
+    )
+}
+
+/// Names the members of the rival and not the sender, so that all their notices give one text.
+pub(super) fn notified(rival: &Report, own: &Report) -> String {
+    let parted = if rival.supersedes(own) { "split by a force" } else { "founded twice" };
+    let urls = Vec::from_iter(rival.listed_urls()).join(",");
+    let urls = if urls.is_empty() { "https URLs" } else { &urls };
+    format!(
+        "the cluster was {parted}: the other side, which lists {}, calls this member and cannot be \
+         called back; this member acknowledges nothing meanwhile; {KEEP}; stop all members of the \
+         side that is wrong, which may be a copy on another machine; {CHANGE_SIDES}",
+        urls.escape_debug()
     )
 }
 

@@ -114,6 +114,8 @@ pub enum Event {
     Outdated(u64, DurableState),
     /// A member has sent its report by [`Effect::NotifyRival`].
     Notified(Box<Report>),
+    /// A period has ended in which a rival that still runs would have repeated its notice.
+    NoticePeriodEnded,
     /// This member has applied its own removal.
     Removed,
 }

@@ -18,8 +18,8 @@
 //!
 //! # Rules
 //!
-//! 1. Two rivals that can talk never both acknowledge writes. One that is outranked stops for good.
-//!    If neither is, both stop until an operator stops one.
+//! 1. Two rivals that can talk never both acknowledge writes. One that is outranked stops, and for
+//!    good if it reaches the winner. If neither is, both stop until an operator stops one.
 //! 2. A side without a quorum never ends or blocks a side that has one.
 //! 3. A member in doubt keeps listening, and says why. Only a removal in its own side's log ends it
 //!    for good. A start is refused only if the member has not taken part since, and stores nothing.
@@ -44,6 +44,7 @@ mod forcing;
 mod healing;
 mod interface;
 mod lineage;
+mod notices;
 mod standing;
 mod survey;
 
@@ -66,6 +67,7 @@ pub use lineage::{Forks, Lineage};
 pub use survey::{Report, Survey, Unanswered};
 
 use bootstrap::Bootstrap;
+use notices::RivalNotice;
 use standing::Rivalry;
 
 /// Maximum number of contacts, and of callers. Anybody at the peer port can add one.
@@ -96,6 +98,7 @@ pub struct Lifecycle {
     /// sight: the only witness of a lost disk may be down for a moment.
     withdrawal: Option<String>,
     rivalry: Option<Rivalry>,
+    notice: Option<RivalNotice>,
     /// States of this member that peers have named in refusals since the last survey, by the peer's
     /// id. Earlier versions leave them out of their reports.
     refusals: PeerStates,
@@ -137,6 +140,7 @@ impl Lifecycle {
             awaits_callers: true,
             withdrawal: None,
             rivalry: None,
+            notice: None,
             refusals: PeerStates::default(),
             sees_cluster: false,
             copies,
@@ -176,7 +180,8 @@ impl Lifecycle {
             Event::CallersAwaited => self.awaits_callers = false,
             // The peer may be a rival, whose memory does not count. The next survey shows that.
             Event::Outdated(peer, known) => _ = self.refusals.learn(peer, &known),
-            Event::Notified(rival) => self.review_notice(&rival, effects),
+            Event::Notified(rival) => self.keep_notice(&rival),
+            Event::NoticePeriodEnded => self.age_notice(),
             Event::Removed => self.leave(effects),
         }
     }
@@ -235,6 +240,7 @@ impl Lifecycle {
         let is_listed = |url: &String| self.listed_urls().contains(url);
         !self.runs
             || self.doubt().is_some()
+            || self.notice.is_some()
             || self.wants_admission()
             || !self.contacts.is_empty()
             || !self.callers.iter().all(is_listed)

@@ -1,10 +1,7 @@
 //! Standing of a member with data: whether it may take part, must doubt itself, or was removed.
 
 use super::{Effect, Lifecycle, Mark, Report, Survey, advice, entries};
-use crate::{
-    error::Fatal,
-    proto::{FoundingHello, Members},
-};
+use crate::error::Fatal;
 
 /// Number of surveys in a row without a rival that end a doubt. A single answer may be lost.
 const CALM_SURVEYS: u32 = 3;
@@ -68,58 +65,23 @@ impl Lifecycle {
         let working = peers.filter(|peer| peer.is_rival_of(&own) && survey.has_quorum(peer, None));
         let accident = self.is_founded_by_accident(&own, survey).then_some(Mark::FoundedTwice);
         if let Some(mark) =
-            working.filter_map(|rival| outranking(rival, &own)).chain(accident).max()
+            working.clone().filter_map(|rival| outranking(rival, &own)).chain(accident).max()
         {
-            self.concede(mark, effects);
+            // A force to read this copy must find the winner, or it would supersede it.
+            working.for_each(|rival| self.remember_side(rival, effects));
+            self.mark(mark, effects);
+            self.withdraw(advice::outranked(self.options.id, mark), effects);
         }
         self.update_contacts(effects);
         if self.withdrawal.is_none() {
             self.review_rivals(&own, survey, effects);
         }
         self.run(effects);
-        if self.withdrawal.is_none() && survey.has_quorum(&own, Some(&own)) {
-            self.notify_rivals(&own, survey, effects);
-        }
+        self.notify_rivals(&own, survey, effects);
         // An older list has only former URLs, and would look like a change of this member's own.
         let is_ahead = |peer: &&Report| peer.hello.applied_index > own.hello.applied_index;
         let ahead = survey.side_of(&own).filter(is_ahead);
         effects.extend(ahead.map(|peer| Effect::Learn(peer.members().clone())));
-    }
-
-    /// Notifies the rivals that this side outranks. It serves on because they stop, but a firewall or a
-    /// certificate may keep this side out of their surveys.
-    fn notify_rivals(&self, own: &Report, survey: &Survey, effects: &mut Vec<Effect>) {
-        for (url, peer) in survey.reports() {
-            if !peer.has_withdrawn() && !peer.is_etcd() && outranking(own, peer).is_some() {
-                effects.push(Effect::NotifyRival(url.clone(), Box::new(own.hello.clone())));
-            }
-        }
-        // A cluster with TLS takes no report from the plain URLs of the members before its force.
-        // Anybody may listen there, so they get only what proves the force.
-        if own.lineage.fork() != 0 {
-            let FoundingHello { cluster_id, lineage, .. } = own.hello.clone();
-            let origin = own.members().origin.clone();
-            let members = Some(Members { cluster_id, origin, ..Members::default() });
-            let notice = FoundingHello { cluster_id, lineage, members, ..FoundingHello::default() };
-            for contact in self.contacts.iter().filter(|it| !survey.has_asked(&it.url)) {
-                effects.push(Effect::NotifyRival(contact.url.clone(), Box::new(notice.clone())));
-            }
-        }
-    }
-
-    /// Concedes to the sender of a notice, if its side outranks this one. Its quorum is taken on trust:
-    /// whoever the peer port admits can send raft's messages too.
-    pub(super) fn review_notice(&mut self, rival: &Report, effects: &mut Vec<Effect>) {
-        let takes_part = self.runs && self.withdrawal.is_none();
-        if takes_part && let Some(mark) = outranking(rival, &self.own_report()) {
-            self.concede(mark, effects);
-        }
-    }
-
-    /// Withdraws in this start and in all later ones.
-    fn concede(&mut self, mark: Mark, effects: &mut Vec<Effect>) {
-        self.mark(mark, effects);
-        self.withdraw(advice::outranked(self.options.id, mark), effects);
     }
 
     /// Withdraws if a peer of its side knows that this member has had more on its disk: it could vote
@@ -163,6 +125,13 @@ impl Lifecycle {
         self.set_contacts(unlisted.cloned().collect(), effects);
     }
 
+    /// Adds the members that a rival lists to the contacts.
+    fn remember_side(&mut self, rival: &Report, effects: &mut Vec<Effect>) {
+        let listed = self.listed_urls();
+        let unlisted = entries(&rival.members().members).filter(|it| !listed.contains(&it.url));
+        self.remember(unlisted, effects);
+    }
+
     /// Doubts while a rival has a quorum, unless this side outranks it. Also doubts while another
     /// working cluster lists this member, because its clients would read the wrong data here.
     fn review_rivals(&mut self, own: &Report, survey: &Survey, effects: &mut Vec<Effect>) {
@@ -176,11 +145,12 @@ impl Lifecycle {
         let cause = threat
             .map(|rival| (rival, advice::rival_with_quorum(rival, own)))
             .or_else(|| former.map(|peer| (peer, advice::listed_elsewhere(peer))));
-        if let Some((rival, why)) = cause {
+        if let Some((rival, _)) = cause {
             // The next start must find the rival before it serves.
-            let listed = self.listed_urls();
-            let unlisted = entries(&rival.members().members).filter(|it| !listed.contains(&it.url));
-            self.remember(unlisted, effects);
+            self.remember_side(rival, effects);
+        }
+        let notified = self.notice.as_ref().map(|notice| notice.why.clone());
+        if let Some(why) = cause.map(|(_, why)| why).or(notified) {
             effects.push(Effect::Warn(why.clone()));
             self.rivalry = Some(Rivalry { why, calm_surveys: 0 });
         } else if let Some(rivalry) = &mut self.rivalry {
@@ -205,7 +175,7 @@ impl Lifecycle {
 ///
 /// After older copies, the members prove nothing either: a copy may have been put back on purpose, and
 /// may have served for long when leftovers of the larger cluster return.
-fn outranking(winner: &Report, loser: &Report) -> Option<Mark> {
+pub(super) fn outranking(winner: &Report, loser: &Report) -> Option<Mark> {
     if winner.hello.cluster_id != loser.hello.cluster_id || winner.lineage.fits(&loser.lineage) {
         return None;
     }

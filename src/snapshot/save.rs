@@ -151,7 +151,8 @@ fn check_not_older(revision: u64, origin: &Origin, earlier: &[PathBuf]) -> Resul
                 file.display(),
                 origin.endpoint
             ),
-            "name all members with --endpoints; to save its data anyway, name a file instead of --dir",
+            "check `metastore status`, and that --endpoints names all members; to save these data \
+             anyway, name a file instead of --dir",
         )),
         _ => Ok(()),
     }

@@ -260,10 +260,8 @@ async fn founders(State(server): ServerState) -> Response {
 /// Members of earlier versions answer this call with 404.
 async fn rival(State(server): ServerState, request: Request) -> Result<(), Refusal> {
     let _turn = server.joining_turn()?;
-    let hello = decode(request, MAX_CALL_BYTES).await?;
-    let service = Arc::clone(&server.service);
-    let noted = tokio::task::spawn_blocking(move || service.notified(hello)).await;
-    noted.map_err(|_| Refusal::new(StatusCode::SERVICE_UNAVAILABLE, "this member is stopping"))
+    server.service.notified(decode(request, MAX_CALL_BYTES).await?);
+    Ok(())
 }
 
 async fn members(State(server): ServerState, headers: HeaderMap) -> Result<Response, Refusal> {

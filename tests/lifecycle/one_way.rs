@@ -1,6 +1,11 @@
 //! Rivals of which only the winner can call the other, because of a firewall or of TLS.
 
-use super::{SHAPES, actions::Action, empty, grown, world::World};
+use super::{
+    SHAPES,
+    actions::Action,
+    empty, grown,
+    world::{World, url},
+};
 
 /// Returns each grown cluster with each of its members forced, and all others stopped.
 fn forced_worlds() -> impl Iterator<Item = (World, usize)> {
@@ -25,18 +30,47 @@ fn a_forced_member_stops_former_members_that_cannot_call_it() {
     for (forced, survivor) in forced_worlds() {
         // With https, the survivor takes no report from the plain URLs of the former members.
         for scheme in ["http", "https"] {
-            // The former members crash before or after they store their defeat, or not at all.
-            for fuse in [Some(0), Some(1), None] {
-                let mut world = forced.clone();
-                let url = format!("{scheme}://{survivor}:1");
-                assert!(world.commit(survivor, |members| members.members[0].peer_url = url));
-                world.reunite();
-                for at in world.all().filter(|at| *at != survivor) {
-                    world.machines[at].fuse = fuse;
-                }
-                world.settle();
-                assert_eq!(serving(&world), [survivor], "rule 1: {scheme}, {fuse:?}");
+            let mut world = forced.clone();
+            let listed = format!("{scheme}://{survivor}:1");
+            assert!(world.commit(survivor, |members| members.members[0].peer_url = listed));
+            world.reunite();
+            world.settle();
+            for at in world.all() {
+                world.survey(at);
+                assert_eq!(serving(&world), [survivor], "rule 1, with {scheme}");
             }
+
+            // The forced member may have been a copy for a drill.
+            assert!(world.act(Action::Stop, survivor));
+            world.settle();
+            assert!(world.all().all(|at| at == survivor || world.serves(at)), "rule 2");
+        }
+    }
+}
+
+#[test]
+fn a_force_to_read_a_former_member_does_not_end_the_winner() {
+    for (forced, survivor) in forced_worlds() {
+        for has_moved in [false, true] {
+            let mut world = forced.clone();
+            let reader = (survivor + 1) % world.machines.len();
+            let mut winner = survivor;
+            if has_moved {
+                // The former members list no URL of this machine.
+                winner = world.machines.len();
+                assert!(world.commit(survivor, |it| it.members[0].peer_url = url(winner)));
+                world.machines.push(world.machines[survivor].clone());
+                world.machines[winner].is_firewalled = false;
+                assert!(world.act(Action::Stop, survivor));
+            }
+            assert!(world.act(Action::Start, reader));
+            world.settle();
+            assert!(world.lifecycle(reader).doubt().is_some());
+            assert!(world.act(Action::Force, reader));
+            world.settle();
+            assert!(world.act(Action::Stop, reader));
+            world.settle();
+            assert_eq!(serving(&world), [winner], "moved: {has_moved}");
         }
     }
 }

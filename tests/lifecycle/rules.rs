@@ -23,7 +23,7 @@ impl World {
                 let is_rival =
                     |other| self.data(other).is_some_and(|it| !Self::are_allies(data, it));
                 let mut rivals =
-                    self.all().filter(|other| self.reaches(*other, at) && is_rival(*other));
+                    self.all().filter(|other| self.reaches(at, *other) && is_rival(*other));
                 let etcds = self.machines.iter().filter(|machine| machine.runs_etcd).count();
                 let has_quorum = etcds > self.imported.members.len() / 2
                     || rivals.any(|rival| self.has_quorum(rival, |_| true));

@@ -368,6 +368,8 @@ impl World {
             }
         }
         self.process_mut(at).surveys += 1;
+        // A period lasts for one round here, in which each process makes one survey.
+        self.deliver(at, Event::NoticePeriodEnded);
         let mut survey = Survey::default();
         loop {
             let urls = self.lifecycle(at).to_ask(&survey);

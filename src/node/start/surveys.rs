@@ -30,6 +30,9 @@ const RUNNING_PAUSE: Duration = Duration::from_millis(500);
 /// stream to it at least once a second.
 const CALLER_WAIT: Duration = Duration::from_millis(1500);
 
+/// Time within which a rival repeats its notice, even if dead members delay several rounds of its survey.
+const NOTICE_PERIOD: Duration = Duration::from_secs(10);
+
 /// Maximum time for an answer to the first survey of a member with data. When all members start at
 /// once, the cluster must not wait for itself.
 pub const FIRST_TIMEOUT: Duration = Duration::from_secs(1);
@@ -46,7 +49,12 @@ impl Surveyor {
     /// Surveys the others whenever that may change something.
     pub async fn keep_surveying(&self) -> Result<(), Fatal> {
         let listens_since = Instant::now();
+        let mut period_start = listens_since;
         loop {
+            if period_start.elapsed() >= NOTICE_PERIOD {
+                period_start = Instant::now();
+                self.parts.lifecycle.handle(Event::NoticePeriodEnded)?;
+            }
             let Ok(running) = self.parts.handle.joined() else {
                 if listens_since.elapsed() >= CALLER_WAIT {
                     self.parts.lifecycle.handle(Event::CallersAwaited)?;

@@ -218,11 +218,14 @@ async fn a_forced_member_with_another_scheme_stops_the_former_members() {
 
         (2..=3).for_each(|id| cluster.node_mut(id).spawn());
         for id in 2..=3 {
-            let mark = cluster.node(id).data().join("superseded");
-            eventually("the former member gives up", async || mark.exists().then_some(())).await;
-            assert_doubts(&cluster, id, "force").await;
+            assert_doubts(&cluster, id, "cannot be called back").await;
         }
         cluster.http(1).put("key", "forced").await;
+        // One case is enough for the wait until the last notice has expired.
+        if after == "http" {
+            cluster.node_mut(1).kill();
+            cluster.http(2).put("key", "former").await;
+        }
     }
 }
 
