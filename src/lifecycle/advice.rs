@@ -138,7 +138,12 @@ pub(super) fn outranked(id: u64, mark: Mark) -> String {
 
 /// Describes a rival, and how it has parted from this member.
 fn two_sides(rival: &Report, own: &Report) -> String {
-    let parted = if rival.is_etcd() {
+    let parted = parting(rival, own);
+    format!("the cluster was {parted}: {} has another log than this member", place(rival))
+}
+
+fn parting(rival: &Report, own: &Report) -> &'static str {
+    if rival.is_etcd() {
         "split between metastore and a real etcd"
     } else if rival.lineage.fits(&own.lineage) {
         "split by older copies of data directories"
@@ -146,8 +151,7 @@ fn two_sides(rival: &Report, own: &Report) -> String {
         "split by a force"
     } else {
         "founded twice"
-    };
-    format!("the cluster was {parted}: {} has another log than this member", place(rival))
+    }
 }
 
 pub(super) fn rival_with_quorum(rival: &Report, own: &Report) -> String {
@@ -164,16 +168,13 @@ pub(super) fn rival_with_quorum(rival: &Report, own: &Report) -> String {
     )
 }
 
-/// Names the members of the rival and not the sender, so that all their notices give one text.
-pub(super) fn notified(rival: &Report, own: &Report) -> String {
-    let parted = if rival.supersedes(own) { "split by a force" } else { "founded twice" };
-    let urls = Vec::from_iter(rival.listed_urls()).join(",");
-    let urls = if urls.is_empty() { "https URLs" } else { &urls };
+/// Names the address that a notice came from, because a copy lists the URLs of its original.
+pub(super) fn notified(rival: &Report, own: &Report, address: &str) -> String {
     format!(
-        "the cluster was {parted}: the other side, which lists {}, calls this member and cannot be \
-         called back; this member acknowledges nothing meanwhile; {KEEP}; stop all members of the \
-         side that is wrong, which may be a copy on another machine; {CHANGE_SIDES}",
-        urls.escape_debug()
+        "the cluster was {}: a member with another log and a quorum calls from {address}, and cannot \
+         be called back; this member acknowledges nothing meanwhile; {KEEP}; stop all members of the \
+         side that is wrong; {CHANGE_SIDES}",
+        parting(rival, own)
     )
 }
 

@@ -112,8 +112,8 @@ pub enum Event {
     CallersAwaited,
     /// This peer has refused a stream, because it knows that this member has had this state.
     Outdated(u64, DurableState),
-    /// A member has sent its report by [`Effect::NotifyRival`].
-    Notified(Box<Report>),
+    /// A member has sent its report by [`Effect::NotifyRival`], from this address.
+    Notified(Box<Report>, String),
     /// A period has ended in which a rival that still runs would have repeated its notice.
     NoticePeriodEnded,
     /// This member has applied its own removal.

@@ -180,7 +180,7 @@ impl Lifecycle {
             Event::CallersAwaited => self.awaits_callers = false,
             // The peer may be a rival, whose memory does not count. The next survey shows that.
             Event::Outdated(peer, known) => _ = self.refusals.learn(peer, &known),
-            Event::Notified(rival) => self.keep_notice(&rival),
+            Event::Notified(sender, address) => self.keep_notice(&sender, &address),
             Event::NoticePeriodEnded => self.age_notice(),
             Event::Removed => self.leave(effects),
         }

@@ -9,7 +9,7 @@
 use super::{Effect, Lifecycle, Report, Survey, advice, standing::outranking};
 use crate::proto::{FoundingHello, Members};
 
-/// Last notice from a side that outranks this one.
+/// Notice that keeps this member in doubt.
 #[derive(Debug, Clone)]
 pub(super) struct RivalNotice {
     pub why: String,
@@ -35,18 +35,25 @@ impl Lifecycle {
             let origin = own.members().origin.clone();
             let members = Some(Members { cluster_id, origin, ..Members::default() });
             let notice = FoundingHello { cluster_id, lineage, members, ..FoundingHello::default() };
-            for contact in self.contacts.iter().filter(|it| !survey.has_asked(&it.url)) {
+            let former = self.contacts.iter().filter(|it| own.has_removed(it.id));
+            for contact in former.filter(|it| !is_covered(survey, &it.url)) {
                 effects.push(Effect::NotifyRival(contact.url.clone(), Box::new(notice.clone())));
             }
         }
     }
 
-    /// Keeps a notice for the next surveys, if its side outranks this one. They may find that side, and
-    /// then know more.
-    pub(super) fn keep_notice(&mut self, rival: &Report) {
+    /// Keeps the notice of a rival, unless this side outranks it. The next survey acts on it, because it
+    /// may find that rival, and then knows more.
+    pub(super) fn keep_notice(&mut self, sender: &Report, address: &str) {
+        // One notice in a period is enough, and several senders would alternate in the log.
+        if self.notice.as_ref().is_some_and(|notice| notice.is_recent) {
+            return;
+        }
         let own = self.own_report();
-        if outranking(rival, &own).is_some() {
-            self.notice = Some(RivalNotice { why: advice::notified(rival, &own), is_recent: true });
+        let is_rival = self.cluster_id() == Some(sender.hello.cluster_id) && !sender.fits(&own);
+        if is_rival && outranking(&own, sender).is_none() {
+            let why = advice::notified(sender, &own, address);
+            self.notice = Some(RivalNotice { why, is_recent: true });
         }
     }
 
@@ -55,4 +62,10 @@ impl Lifecycle {
         let recent = self.notice.take().filter(|notice| notice.is_recent);
         self.notice = recent.map(|notice| RivalNotice { is_recent: false, ..notice });
     }
+}
+
+/// Returns whether a survey has asked a URL, or has found a member at the same address with TLS.
+fn is_covered(survey: &Survey, url: &str) -> bool {
+    let with_tls = url.replacen("http:", "https:", 1);
+    survey.has_asked(url) || matches!(survey.answer(&with_tls), Some(Ok(_)))
 }

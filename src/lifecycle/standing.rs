@@ -133,7 +133,8 @@ impl Lifecycle {
     }
 
     /// Doubts while a rival has a quorum, unless this side outranks it. Also doubts while another
-    /// working cluster lists this member, because its clients would read the wrong data here.
+    /// working cluster lists this member, because its clients would read the wrong data here, and while
+    /// a rival sends notices.
     fn review_rivals(&mut self, own: &Report, survey: &Survey, effects: &mut Vec<Effect>) {
         let mut rivals = survey.running(self.cluster_id()).filter(|peer| peer.is_rival_of(own));
         let has_quorum = survey.has_quorum(own, Some(own)) || mutant!(ServeBesideRival);

@@ -55,8 +55,8 @@ impl PeerService for Service {
         self.lifecycle.notify(Event::Called(cluster_id, url));
     }
 
-    fn notified(&self, rival: FoundingHello) {
-        self.lifecycle.notify(Event::Notified(Box::new(Report::new(rival, None))));
+    fn notified(&self, rival: FoundingHello, address: String) {
+        self.lifecycle.notify(Event::Notified(Box::new(Report::new(rival, None)), address));
     }
 
     fn admits_lineage(&self, theirs: &str, is_member: bool, _: &Directory) -> bool {

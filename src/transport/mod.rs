@@ -78,8 +78,8 @@ pub trait PeerService: Send + Sync + 'static {
     /// Takes note of a caller's cluster and URL. The caller need not be a known member.
     fn called(&self, _cluster_id: u64, _url: String) {}
 
-    /// Takes the report of a member whose side claims to outrank this one.
-    fn notified(&self, _rival: FoundingHello) {}
+    /// Takes the report that a rival has sent unasked, from this address.
+    fn notified(&self, _rival: FoundingHello, _address: String) {}
 
     /// Returns whether the incarnations that a sender has heard of fit those known here. Stores them
     /// if the sender is a member.

@@ -260,7 +260,11 @@ async fn founders(State(server): ServerState) -> Response {
 /// Members of earlier versions answer this call with 404.
 async fn rival(State(server): ServerState, request: Request) -> Result<(), Refusal> {
     let _turn = server.joining_turn()?;
-    server.service.notified(decode(request, MAX_CALL_BYTES).await?);
+    let address = match request.extensions().get() {
+        Some(Origin(address)) => address.ip().to_canonical().to_string(),
+        None => "this machine".to_owned(),
+    };
+    server.service.notified(decode(request, MAX_CALL_BYTES).await?, address);
     Ok(())
 }
 

@@ -4,7 +4,7 @@ use super::{
     SHAPES,
     actions::Action,
     empty, grown,
-    world::{World, url},
+    world::{World, machine_at, url},
 };
 
 /// Returns each grown cluster with each of its members forced, and all others stopped.
@@ -21,6 +21,15 @@ fn forced_worlds() -> impl Iterator<Item = (World, usize)> {
     })
 }
 
+/// Changes the scheme of all URLs on a leader's side.
+fn list_with(world: &mut World, leader: usize, scheme: &str) {
+    assert!(world.commit(leader, |members| {
+        for member in &mut members.members {
+            member.peer_url = format!("{scheme}://{}:1", machine_at(&member.peer_url));
+        }
+    }));
+}
+
 fn serving(world: &World) -> Vec<usize> {
     world.all().filter(|at| world.serves(*at)).collect()
 }
@@ -31,8 +40,7 @@ fn a_forced_member_stops_former_members_that_cannot_call_it() {
         // With https, the survivor takes no report from the plain URLs of the former members.
         for scheme in ["http", "https"] {
             let mut world = forced.clone();
-            let listed = format!("{scheme}://{survivor}:1");
-            assert!(world.commit(survivor, |members| members.members[0].peer_url = listed));
+            list_with(&mut world, survivor, scheme);
             world.reunite();
             world.settle();
             for at in world.all() {
@@ -108,5 +116,30 @@ fn a_grown_cluster_stops_wiped_founders_that_cannot_call_it() {
         world.settle();
         assert!(world.data(0).is_some(), "the wiped founders found a second cluster");
         assert_eq!(serving(&world), Vec::from_iter(others), "rule 1");
+    }
+}
+
+#[test]
+fn a_forced_member_with_tls_stops_a_plain_one_that_was_forced_beside_it() {
+    for (mut world, survivor) in forced_worlds() {
+        let other = (survivor + 1) % world.machines.len();
+        list_with(&mut world, survivor, "https");
+        assert!(world.act(Action::Force, other));
+        world.settle();
+        assert_eq!(serving(&world), [survivor], "rule 1");
+    }
+}
+
+#[test]
+fn a_member_with_tls_at_a_former_plain_address_gets_no_notice() {
+    for (mut world, survivor) in forced_worlds() {
+        let added = (survivor + 1) % world.machines.len();
+        world.machines[survivor].is_firewalled = false;
+        assert!(world.act(Action::Add, added));
+        list_with(&mut world, survivor, "https");
+        world.settle();
+        let contacts = &world.machines[survivor].disk.stored.contacts;
+        assert!(contacts.iter().any(|contact| contact.url == url(added)));
+        assert_eq!(world.process_mut(added).notices, 0);
     }
 }

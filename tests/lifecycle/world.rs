@@ -152,6 +152,8 @@ pub struct Process {
     pub admissions: Admissions,
     /// Its last warning.
     pub warning: String,
+    /// Number of notices that it has received.
+    pub notices: u32,
     /// Number of its surveys so far.
     surveys: u32,
 }
@@ -348,6 +350,7 @@ impl World {
             has_leader: false,
             admissions: Admissions::new(self.replacement_limit),
             warning: String::new(),
+            notices: 0,
             surveys: 0,
         });
         self.deliver(at, Event::Started);
@@ -444,7 +447,9 @@ impl World {
             Effect::NotifyRival(host, hello) => {
                 let rival = machine_at(&host);
                 if self.reaches(at, rival) {
-                    self.deliver(rival, Event::Notified(Box::new(Report::new(*hello, None))));
+                    let report = Box::new(Report::new(*hello, None));
+                    self.process_mut(rival).notices += 1;
+                    self.deliver(rival, Event::Notified(report, url(at)));
                 }
             }
             Effect::AskToDecline(record, founders) => {

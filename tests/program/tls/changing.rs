@@ -218,7 +218,7 @@ async fn a_forced_member_with_another_scheme_stops_the_former_members() {
 
         (2..=3).for_each(|id| cluster.node_mut(id).spawn());
         for id in 2..=3 {
-            assert_doubts(&cluster, id, "cannot be called back").await;
+            assert_doubts(&cluster, id, "calls from 127.0.0.1").await;
         }
         cluster.http(1).put("key", "forced").await;
         // One case is enough for the wait until the last notice has expired.
