@@ -341,7 +341,7 @@ impl Client {
         Ok(())
     }
 
-    /// Asks the members in turn while an election may last, and each at least once. Returns whether
+    /// Asks the members in turn while an election may last, or else for one greeting. Returns whether
     /// one has given a token. Frozen members do not use up the time that the request needs.
     async fn await_token(&mut self, failing_since: Instant) -> Result<bool> {
         let election_end = failing_since + ELECTION_WAIT.min(self.timeout / 2);
