@@ -20,7 +20,8 @@ pub(super) struct RivalNotice {
 impl Lifecycle {
     /// Notifies the rivals that this side outranks, if it has a quorum.
     pub(super) fn notify_rivals(&self, own: &Report, survey: &Survey, effects: &mut Vec<Effect>) {
-        if self.withdrawal.is_some() || !survey.has_quorum(own, Some(own)) {
+        let has_quorum = survey.has_quorum(own, Some(own)) || mutant!(NotifyWithoutQuorum);
+        if self.withdrawal.is_some() || !has_quorum {
             return;
         }
         for (url, peer) in survey.reports() {

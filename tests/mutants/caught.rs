@@ -105,6 +105,7 @@ enum Check {
     Lifecycle,
     OlderCopies,
     BesideEtcd,
+    OneWay,
     Healing,
     MachineModel,
     MachineScripts,
@@ -121,11 +122,12 @@ enum Check {
 }
 
 impl Check {
-    const ALL: [Self; 17] = [
+    const ALL: [Self; 18] = [
         Self::Simulator,
         Self::Lifecycle,
         Self::OlderCopies,
         Self::BesideEtcd,
+        Self::OneWay,
         Self::Healing,
         Self::MachineModel,
         Self::MachineScripts,
@@ -148,6 +150,7 @@ impl Check {
             Self::Lifecycle => "lifecycle::the_rules_hold_in_every_order_of_actions_for_three",
             Self::OlderCopies => "lifecycle::older_copies::",
             Self::BesideEtcd => "lifecycle::beside_etcd::the_rules_hold_for_every_mix_with",
+            Self::OneWay => "lifecycle::one_way::",
             Self::Healing => "lifecycle::healing::",
             Self::MachineModel => "machine_model::the_state_machine_in_memory_matches_the_model",
             Self::MachineScripts => "machine_scripts::",
@@ -170,6 +173,7 @@ impl Check {
             Self::Lifecycle => "lifecycle",
             Self::OlderCopies => "older_copies",
             Self::BesideEtcd => "beside_etcd",
+            Self::OneWay => "one_way",
             Self::Healing => "healing",
             Self::MachineModel => "machine_model",
             Self::MachineScripts => "machine_scripts",
@@ -215,6 +219,7 @@ impl Check {
             | Mutant::DisownBinding => Self::Lifecycle,
             Mutant::IgnoreOtherHistory => Self::OlderCopies,
             Mutant::IgnoreEtcd => Self::BesideEtcd,
+            Mutant::NotifyWithoutQuorum => Self::OneWay,
             Mutant::KeepLostIdentity
             | Mutant::DisplaceRunningMember
             | Mutant::ReplaceWithoutQuorum

@@ -150,6 +150,8 @@ mutants! {
     IgnoreOtherHistory,
     /// A real etcd with the same cluster id never counts as a rival.
     IgnoreEtcd,
+    /// A side without a quorum notifies its rivals.
+    NotifyWithoutQuorum,
     /// Two leaders of one term count as the same one.
     IgnoreLeaderNonce,
     /// A member follows a leader that lacks committed entries and has committed none of its own yet.
