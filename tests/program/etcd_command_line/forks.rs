@@ -202,7 +202,7 @@ async fn a_cluster_of_one_in_doubt_can_be_read_with_a_password() {
     site.call(0, "auth/user/grant", json!({"user": "root", "role": "root"})).await;
     site.call(0, "auth/enable", json!({})).await;
     let _third = site.start(2, &[]);
-    site.logged(0, "with a password, read it over HTTP").await;
+    site.logged(0, "stale reads and `snapshot save` show its state").await;
 
     let url = format!("{}/?list&consistency=stale", site.client_url(0));
     let list = async |password| {
