@@ -38,13 +38,15 @@ pub fn bytes(dice: &mut Dice, known: Known) -> Vec<u8> {
         let length = dice.length();
         return dice.noise(length);
     }
-    let (method, path, body) = match dice.below(11) {
+    let (method, path, body) = match dice.below(12) {
         0..=3 => ("POST", dice.word(&STREAMS), frames(dice)),
         4 => ("POST", "/raft/forward", forward(dice)),
         5 => ("POST", "/raft/forwards", forwards(dice)),
         6 => ("POST", "/raft/snapshot", transfer(dice)),
-        7 | 8 => ("POST", "/raft/join", join(dice)),
+        7 | 8 => ("POST", "/raft/join", message(dice, "metastore.v1.JoinRequest")),
         9 => ("POST", "/raft/stream/forwards", forward_frames(dice)),
+        // The cluster id is random, because the notice of a true rival rightly stops the member.
+        10 => ("POST", "/raft/rival", message(dice, "metastore.v1.FoundingHello")),
         _ => {
             let (method, path) = dice.pick(&OTHERS);
             (*method, *path, noise(dice))
@@ -225,11 +227,12 @@ fn transfer(dice: &mut Dice) -> Vec<u8> {
     stream
 }
 
-fn join(dice: &mut Dice) -> Vec<u8> {
+/// Generates a protobuf message of the named type, which may be damaged.
+fn message(dice: &mut Dice, name: &str) -> Vec<u8> {
     if dice.percent(20) {
         return noise(dice);
     }
-    let mut bytes = Tree::grow(dice, "metastore.v1.JoinRequest").wire();
+    let mut bytes = Tree::grow(dice, name).wire();
     if dice.percent(40) {
         let other = bytes.clone();
         mutate(dice, &mut bytes, &other);
