@@ -143,3 +143,27 @@ fn a_member_with_tls_at_a_former_plain_address_gets_no_notice() {
         assert_eq!(world.process_mut(added).notices, 0);
     }
 }
+
+#[test]
+fn a_superseded_member_with_tls_stops_no_joiner_of_the_winner() {
+    for (mut world, wrong) in forced_worlds() {
+        let right = (wrong + 1) % world.machines.len();
+        let joiner = (wrong + 2) % world.machines.len();
+        world.machines[wrong].is_firewalled = false;
+        assert!(world.act(Action::Start, right));
+        world.settle();
+        list_with(&mut world, wrong, "https");
+        assert!(world.act(Action::Stop, wrong));
+        assert!(world.act(Action::Force, right));
+        world.machines[wrong].is_firewalled = true;
+        assert!(world.act(Action::Add, joiner));
+        assert!(world.act(Action::Start, wrong));
+        assert!(world.data_mut(joiner).log.is_empty() && world.process_mut(joiner).notices > 0);
+        // One round brings the copy, and the next one the promotion.
+        for _ in 0..2 {
+            world.all().for_each(|at| world.survey(at));
+            assert!(world.write_through(right));
+        }
+        assert!(world.serves(joiner));
+    }
+}
