@@ -5,7 +5,7 @@
 
 use tonic::{Request, Response, Status};
 
-use super::{Etcd, status::Error};
+use super::{Etcd, leader, status::Error};
 use crate::{
     api::{
         admission::Admission,
@@ -168,8 +168,14 @@ impl Auth for Etcd {
     ) -> Result<Response<AuthenticateResponse>, Status> {
         // A token that comes with a login is ignored, so a failure is no denial of its user.
         let stranger = Requester::new(None, self.for_request(&request).requester.client().clone());
+        let needs_leader = leader::is_required(request.metadata().as_ref());
         let AuthenticateRequest { name, password } = request.into_inner();
-        let token = self.shared.identities.log_in(stranger.client(), &name, &password).await;
+        let leader_loss = self.handle().without_leader_for(self.handle().election_timeout());
+        let token = tokio::select! {
+            token = self.shared.identities.log_in(stranger.client(), &name, &password) => token,
+            // Leaves the client time to read with its password. Nobody learns a token that is granted later.
+            true = leader_loss, if needs_leader => return Err(self.no_leader()),
+        };
         let token = token.map_err(|why| {
             let is_wrong = matches!(why, Unidentified::WrongPassword | Unidentified::NoPassword);
             let status = self.unidentified(why);

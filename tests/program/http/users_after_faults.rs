@@ -199,3 +199,17 @@ async fn a_password_is_enough_to_read_and_save_a_learner() {
     let saved = as_root(&format!("{learner},{voter}"), &save);
     assert!(saved.contains(voter) && !saved.contains("may lack"), "{saved}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_password_is_enough_to_read_a_member_that_is_losing_its_leader() {
+    // A login that waited for a leader would outlast the client.
+    let mut cluster = Cluster::start_with(2, &[("--request-timeout", "60s")]).await;
+    cluster.http(1).put("key", "value").await;
+    let port = Port(cluster.node(1).client_port());
+    enable_users(port).await;
+    port.send("GET", "/key", &[LOGIN], b"").await.is(200);
+    // Its connections stay open, so member 1 still knows a leader when the login comes.
+    cluster.node_mut(2).pause();
+    let read = as_root(cluster.http(1).url(), &["get", "key", "--stale", "--timeout=30s"]);
+    assert_eq!(read.trim(), "value");
+}
