@@ -51,13 +51,8 @@ impl Lifecycle {
             return;
         }
         let own = self.own_report();
-        // A joiner learns from its first copy whom its side outranks, and a doubt would stop that copy.
-        // Until then it counts for no quorum.
-        if own.members().members.is_empty() {
-            return;
-        }
         let is_rival = self.cluster_id() == Some(sender.hello.cluster_id) && !sender.fits(&own);
-        if is_rival && outranking(&own, sender).is_none() {
+        if is_rival && self.can_rank_rivals() && outranking(&own, sender).is_none() {
             let why = advice::notified(sender, &own, address);
             self.notice = Some(RivalNotice { why, is_recent: true });
         }

@@ -132,6 +132,12 @@ impl Lifecycle {
         self.remember(unlisted, effects);
     }
 
+    /// Returns whether this member knows whom its side outranks. A joiner learns that from its first
+    /// copy, which a doubt would stop. Until then it is a learner, so its doubt would stop no quorum.
+    pub(super) fn can_rank_rivals(&self) -> bool {
+        !self.members().is_empty()
+    }
+
     /// Doubts while a rival has a quorum, unless this side outranks it. Also doubts while another
     /// working cluster lists this member, because its clients would read the wrong data here, and while
     /// a rival sends notices.
@@ -139,7 +145,8 @@ impl Lifecycle {
         let mut rivals = survey.running(self.cluster_id()).filter(|peer| peer.is_rival_of(own));
         let has_quorum = survey.has_quorum(own, Some(own)) || mutant!(ServeBesideRival);
         let threat = rivals.clone().find(|rival| {
-            (survey.has_quorum(rival, None) || mutant!(YieldWithoutQuorum))
+            self.can_rank_rivals()
+                && (survey.has_quorum(rival, None) || mutant!(YieldWithoutQuorum))
                 && !(has_quorum && (outranking(own, rival).is_some() || mutant!(ServeBesideRival)))
         });
         let former = self.former_cluster(&self.own_urls(), own, survey);

@@ -4,7 +4,7 @@ use super::{
     SHAPES,
     actions::Action,
     empty, grown,
-    world::{World, machine_at, url},
+    world::{World, listed, machine_at, url},
 };
 
 /// Returns each grown cluster with each of its members forced, and all others stopped.
@@ -28,6 +28,15 @@ fn list_with(world: &mut World, leader: usize, scheme: &str) {
             member.peer_url = format!("{scheme}://{}:1", machine_at(&member.peer_url));
         }
     }));
+}
+
+/// Returns whether a joiner serves after one round for its copy and one for its promotion.
+fn becomes_voter(world: &mut World, joiner: usize, leader: usize) -> bool {
+    for _ in 0..2 {
+        world.all().for_each(|at| world.survey(at));
+        assert!(world.write_through(leader));
+    }
+    world.serves(joiner)
 }
 
 fn serving(world: &World) -> Vec<usize> {
@@ -159,11 +168,24 @@ fn a_superseded_member_with_tls_stops_no_joiner_of_the_winner() {
         assert!(world.act(Action::Add, joiner));
         assert!(world.act(Action::Start, wrong));
         assert!(world.data_mut(joiner).log.is_empty() && world.process_mut(joiner).notices > 0);
-        // One round brings the copy, and the next one the promotion.
-        for _ in 0..2 {
-            world.all().for_each(|at| world.survey(at));
-            assert!(world.write_through(right));
-        }
-        assert!(world.serves(joiner));
+        assert!(becomes_voter(&mut world, joiner, right));
+    }
+}
+
+#[test]
+fn a_former_majority_stops_no_joiner_that_still_lists_it() {
+    let five_machines = forced_worlds().filter(|(world, _)| world.machines.len() == 5);
+    for (mut world, survivor) in five_machines {
+        let joiner = (survivor + 1) % 5;
+        let mut former = listed(&world.data_mut(joiner).members());
+        former.retain(|entry| ![survivor, joiner].contains(&machine_at(&entry.url)));
+        world.machines[joiner].is_firewalled = true;
+        assert!(world.act(Action::Add, joiner));
+        assert!(world.act(Action::Stop, joiner));
+        world.machines[joiner].flags.listed.extend(former);
+        world.reunite();
+        assert!(becomes_voter(&mut world, joiner, survivor));
+        world.settle();
+        assert!(world.all().all(|at| world.serves(at) == [survivor, joiner].contains(&at)));
     }
 }
