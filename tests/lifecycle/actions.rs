@@ -80,7 +80,10 @@ impl World {
         let is_possible = match action {
             Action::Stop => return self.machines[at].process.take().is_some(),
             Action::Cut => {
-                self.machines[at].is_cut_off ^= true;
+                match self.has_one_way_cuts {
+                    true => self.machines[at].is_firewalled ^= true,
+                    false => self.machines[at].is_cut_off ^= true,
+                }
                 return true;
             }
             Action::Remove => return self.remove(at),

@@ -133,10 +133,9 @@ impl World {
         };
         match effect {
             // Damaged data show no term history, so nobody can tell whether the copies lack their writes.
-            // The manual lists that, and from here on these data count as retired.
-            Effect::SetAside(_) if disk.damaged.is_some() && self.has_copy_gone_on => {
-                self.removals.extend(own.map(|own| (own.identity.member_id, own.log.clone())));
-            }
+            // The same holds for data that are set aside. The manual lists both.
+            Effect::SetAside(_) if disk.damaged.is_some() && self.has_copy_gone_on => {}
+            Effect::DeleteCopy(_) if self.has_copy_gone_on => {}
             Effect::SetAside(lineage) if *lineage != Lineage::default() => {
                 assert!(
                     own.is_some_and(is_retired),
@@ -202,11 +201,18 @@ impl World {
         let members = own.members();
         let is_sound_voter = |member: &&Member| !member.learner && world.is_sound(leader, member);
         let sound = members.members.iter().filter(is_sound_voter).count();
+        // A joiner whose addition older copies have lost belongs to the other side, even without a log.
+        let is_forgotten = |data: &Data| {
+            let id = data.identity.member_id;
+            let is_known =
+                machine::member(&members, id).is_some() || members.removed_ids.contains(&id);
+            world.has_copy_gone_on && data.log.is_empty() && !is_known
+        };
         let mut disks = world.machines.iter().map(|machine| &machine.disk);
         let has_rival = disks.any(|disk| {
             let data = disk.data.as_ref().or(disk.damaged.as_ref());
             // A member that was outranked, or began a force, may have entries that the others lack.
-            data.is_some_and(|data| !World::are_allies(own, data))
+            data.is_some_and(|data| !World::are_allies(own, data) || is_forgotten(data))
                 || disk.stored.marks.iter().any(|mark| *mark != Mark::Removed)
         });
         if !has_rival && sound > machine::conf_state(&members).voters.len() / 2 {

@@ -68,9 +68,15 @@ fn beginnings(empty: World) -> [World; 3] {
     [empty, running, stopped]
 }
 
-/// Checks a settled world as it is, and after all its members have come together.
+/// Checks a settled world as it is, without its firewall, and after all its members have come together.
 fn check(world: &World) {
     world.check();
+    if world.machines.iter().any(|machine| machine.is_firewalled) {
+        let mut world = world.clone();
+        world.machines.iter_mut().for_each(|machine| machine.is_firewalled = false);
+        world.settle();
+        return check(&world);
+    }
     let is_apart = |at: usize| {
         let machine = &world.machines[at];
         machine.is_cut_off || (machine.process.is_none() && world.data(at).is_some())

@@ -1,9 +1,10 @@
-//! Rivals of which only the winner can call the other, because of a firewall or of TLS.
+//! Members of which only one can call the other, because of a firewall or of TLS.
 
 use super::{
     SHAPES,
     actions::Action,
-    empty, grown,
+    empty, explore_all, grown, healing,
+    walks::walk_all,
     world::{World, listed, machine_at, url},
 };
 
@@ -41,6 +42,26 @@ fn becomes_voter(world: &mut World, joiner: usize, leader: usize) -> bool {
 
 fn serving(world: &World) -> Vec<usize> {
     world.all().filter(|at| world.serves(*at)).collect()
+}
+
+fn with_firewalls(mut world: World) -> World {
+    world.has_one_way_cuts = true;
+    world
+}
+
+#[test]
+fn the_rules_hold_in_every_order_behind_firewalls() {
+    explore_all(&SHAPES, |shape| with_firewalls(empty(shape)));
+}
+
+#[test]
+fn the_rules_hold_on_walks_behind_firewalls() {
+    walk_all(&SHAPES, |shape| with_firewalls(empty(shape)));
+}
+
+#[test]
+fn with_healing_the_rules_hold_on_walks_behind_firewalls() {
+    walk_all(&healing::SHAPES, |shape| with_firewalls(healing::healing(shape)));
 }
 
 #[test]

@@ -72,11 +72,9 @@ impl World {
     }
 
     /// Returns whether a member may take itself for the leader. Not each of those can commit.
+    /// A founder without any term does not, because no election has taken place.
     pub fn may_lead(&self, at: usize) -> bool {
-        self.data(at).filter(|_| self.takes_part(at)).is_some_and(|data| {
-            let members = data.members();
-            machine::member(&members, data.identity.member_id).is_some_and(|own| !own.learner)
-        })
+        self.takes_part(at) && self.data(at).is_some_and(|it| it.is_voter() && it.log.len() > 1)
     }
 
     /// Lets a member try to lead, and to commit an entry that changes the members like this.

@@ -26,7 +26,7 @@ impl World {
                     self.all().filter(|other| self.reaches(at, *other) && is_rival(*other));
                 let etcds = self.machines.iter().filter(|machine| machine.runs_etcd).count();
                 let has_quorum = etcds > self.imported.members.len() / 2
-                    || rivals.any(|rival| self.has_quorum(rival, |_| true));
+                    || rivals.any(|rival| self.has_quorum(rival, |voter| self.reaches(at, voter)));
                 return assert!(has_quorum, "rule 2: {at} gives up for a side without a quorum");
             }
             Effect::Leave => {
@@ -95,7 +95,7 @@ impl World {
             && one.met.iter().all(agrees)
     }
 
-    /// Returns whether a majority of a member's voters is in its reach, on its side, and `counts`.
+    /// Returns whether a majority of a member's voters is on its side, and `counts`.
     fn has_quorum(&self, at: usize, counts: impl Fn(usize) -> bool) -> bool {
         let Some(own) = self.data(at).filter(|_| counts(at)) else { return false };
         let members = own.members();
@@ -104,11 +104,10 @@ impl World {
             let data = self.data(peer).filter(|data| data.identity.member_id == **id);
             let is_ally =
                 |data: &Data| Self::are_allies(own, data) && data.log.len() <= own.log.len();
-            self.reaches(at, peer) && counts(peer) && data.is_some_and(is_ally)
+            counts(peer) && data.is_some_and(is_ally)
         };
         let voters = machine::conf_state(&members).voters;
-        voters.contains(&own.identity.member_id)
-            && voters.iter().filter(is_present).count() > voters.len() / 2
+        voters.iter().filter(is_present).count() > voters.len() / 2
     }
 
     /// Returns whether a member has the right to vote. An empty founder may have to wait for ever.
@@ -123,10 +122,15 @@ impl World {
     }
 
     fn check_quorums_work(&self) {
-        for at in self.all().filter(|at| self.has_quorum(*at, |it| self.is_entitled(it))) {
+        let can_vote =
+            |at, it| self.is_entitled(it) && self.reaches(at, it) && self.reaches(it, at);
+        let voters = self.all().filter(|at| self.data(*at).is_some_and(Data::is_voter));
+        for at in voters.filter(|at| self.has_quorum(*at, |voter| can_vote(*at, voter))) {
             let own = self.data(at).expect("a member");
-            let in_reach = self.all().filter(|other| self.reaches(at, *other));
-            let with_quorum = in_reach.clone().filter(|other| self.has_quorum(*other, |_| true));
+            // A survey shows who answers, but not whether those can call each other.
+            let is_in_reach = |other| self.reaches(at, other) || self.reaches(other, at);
+            let in_reach = self.all().filter(|other| is_in_reach(*other));
+            let with_quorum = in_reach.clone().filter(|other| self.has_quorum(*other, is_in_reach));
             let sides: Vec<&Data> = with_quorum.filter_map(|other| self.data(other)).collect();
             // Rule 1 stops rivals, and with them a member that is an ally of both, such as a founder
             // that has met nobody yet.

@@ -86,6 +86,10 @@ impl Data {
         self.log.last().map(|entry| Arc::clone(&entry.members)).unwrap_or_default()
     }
 
+    pub fn is_voter(&self) -> bool {
+        machine::member(&self.members(), self.identity.member_id).is_some_and(|own| !own.learner)
+    }
+
     /// Returns the origin of its cluster, which a joining member knows before it has a log.
     pub fn origin(&self) -> &[u8] {
         &self.log.last().map_or(&self.joined, |entry| &entry.members).origin
@@ -220,6 +224,8 @@ pub struct World {
     pub replacement_limit: usize,
     /// Number of surveys for which a process awaits callers. With 0, every caller may be too late.
     pub caller_wait: u32,
+    /// Whether a partition is a firewall, which lets the calls of one side through.
+    pub has_one_way_cuts: bool,
     pub now: Duration,
     serial: u64,
 }
@@ -278,6 +284,7 @@ impl World {
             identities: BTreeSet::new(),
             replacement_limit: usize::MAX,
             caller_wait: 0,
+            has_one_way_cuts: false,
             now: Duration::ZERO,
             serial: 100,
         }
