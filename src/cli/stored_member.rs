@@ -1,6 +1,6 @@
 //! Finds the member in a `--data-dir` that the other command line, an etcd or its restore has made.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use crate::{
     config::{Config, MEMBER},
@@ -24,7 +24,13 @@ pub(super) fn find_member(config: &mut Config) -> Result<(), Fatal> {
     // Beside `member`, the earlier layout in `{data-dir}/{id}` may be a copy, which must not move.
     if nested.has_arrived() || (nested.has_etcd_member() && !dir.has_arrived()) {
         nested.settle()?;
-        return nested.keep_etcd_out();
+        nested.keep_etcd_out()?;
+        // A member that has healed itself keeps its directory. The start deals with a damaged id.
+        let keeps_first_id = replacement::finish_setting_aside(&nested.data()) == Ok(None);
+        return match stored_member_id(&nested.data()) {
+            Ok(Some(id)) if id != config.id && keeps_first_id => Err(nested_data_dir(&numbered)),
+            _ => Ok(()),
+        };
     }
     // A member that joins, or shares the directory with others, is not that etcd's successor.
     if dir.has_etcd_data() && (dir.has_etcd_member() || !(config.join || dir.has_own_data())) {
@@ -36,6 +42,9 @@ pub(super) fn find_member(config: &mut Config) -> Result<(), Fatal> {
         if !config.join {
             dir.check_visible()?;
             nested.check_visible()?;
+            if nested.has_etcd_data() {
+                return Err(nested_data_dir(&numbered));
+            }
         }
         return [numbered, dir.data()].iter().try_for_each(|target| check_not_restoring(target));
     }
@@ -64,6 +73,18 @@ pub(super) fn find_member(config: &mut Config) -> Result<(), Fatal> {
     }
     // The stored id may have replaced the default of `--id`.
     dir.check_no_namesake(config.id)
+}
+
+/// Returns the refusal of a `{data-dir}/{id}` that was the `--data-dir` of a member with another id.
+fn nested_data_dir(numbered: &Path) -> Fatal {
+    let member = numbered.join(MEMBER);
+    Fatal::new(
+        format!("{} holds data with ids of their own", member.display()),
+        format!(
+            "to serve them, use --data-dir {} without --id and --cluster; otherwise move them away",
+            numbered.display()
+        ),
+    )
 }
 
 /// Refuses to start a restore with the flags of a member of some cluster. The restore may be a leftover
@@ -102,14 +123,16 @@ pub(super) fn open_restored(dir: &Path, wal_dir: Option<&str>) -> Result<EtcdDir
     ))
 }
 
-/// Returns a warning if data of an etcd, perhaps a restore, lie beside `{data-dir}/{id}`. Released
+/// Returns a warning if data of an etcd, perhaps a restore, lie beside or in `{data-dir}/{id}`. Released
 /// versions have served such directories, so the start goes on.
 pub(super) fn unserved_etcd_warning(config: &Config) -> Option<String> {
-    MemberDir::new(&config.data_dir).ok()?.has_etcd_data().then(|| {
+    let places = [config.data_dir.clone(), config.data_dir.join(config.id.to_string())];
+    let has_etcd_data = |place: &&PathBuf| MemberDir::new(place).is_ok_and(|it| it.has_etcd_data());
+    places.iter().find(has_etcd_data).map(|place| {
         format!(
             "{} holds the data of an etcd, which this member does not serve; if they are a restore, \
              move `member` into an empty directory and name that as --data-dir",
-            config.data_dir.join(MEMBER).display(),
+            place.join(MEMBER).display(),
         )
     })
 }

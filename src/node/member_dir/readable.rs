@@ -1,10 +1,8 @@
 //! Tells a place without data from one that this user cannot look into.
 
-use std::{
-    fs::{self, File},
-    io,
-    path::Path,
-};
+use std::{fs, io, path::Path};
+
+use rustix::fs::{Mode, OFlags, open};
 
 use crate::{error::Fatal, storage::own_files::RAFT};
 
@@ -21,7 +19,8 @@ pub(super) fn check_log_readable(dir: &Path) -> Result<(), Fatal> {
 
 /// Refuses a file that this user may not read. It need not exist.
 pub(super) fn check_file_readable(file: &Path) -> Result<(), Fatal> {
-    match File::open(file) {
+    // A blocking call would wait for a writer if the file is a pipe.
+    match open(file, OFlags::RDONLY | OFlags::NONBLOCK, Mode::empty()).map_err(io::Error::from) {
         Err(cause) if cause.kind() == io::ErrorKind::PermissionDenied => Err(hidden(file, &cause)),
         _ => Ok(()),
     }

@@ -76,8 +76,13 @@ pub(super) fn are_readable(dir: &Path) -> bool {
 /// # Errors
 /// When the manifest has damage that RocksDB cannot get past, or cannot be read.
 pub(super) fn check_manifest(dir: &Path) -> Result<(), Fatal> {
+    let path = dir.join("CURRENT");
+    // Opening a pipe would wait for a writer.
+    if path.exists() && !path.is_file() {
+        return Err(Fatal::corrupt(format!("{} is not a regular file", path.display())));
+    }
     // A new database has no such file, and RocksDB reports one that names no manifest.
-    let current = fs::read_to_string(dir.join("CURRENT")).unwrap_or_default();
+    let current = fs::read_to_string(path).unwrap_or_default();
     let name = current.trim_end();
     match name.strip_prefix("MANIFEST-").and_then(|number| number.parse().ok()) {
         Some(number) => check(&dir.join(name), number).map(drop),

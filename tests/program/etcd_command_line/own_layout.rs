@@ -76,6 +76,43 @@ async fn a_restore_beside_a_numbered_directory_is_named_and_waits_until_that_has
 }
 
 #[tokio::test]
+async fn a_data_directory_in_place_of_a_numbered_one_is_named() {
+    let Some(tool) = installed(&["etcdutl", "etcdctl"]) else { return };
+    let site = Site::new();
+    save_two(&site).await;
+    put_restored(&site, tool, 0, 1);
+    site.tool("mkdir", "m0.etcd/1").expect("the directory of member 1");
+    site.tool("mv", "m0.etcd/member m0.etcd/1").expect("move the restore");
+    // The first round finds the files of etcd, and the second the converted ones.
+    for _ in 0..2 {
+        site.ends(0, start_own(&site, 0, &[]), 1, "use --data-dir m0.etcd/1").await;
+        let member = start_as_metastore(&site, &["--data-dir=m0.etcd/1"]);
+        assert_eq!(value(&site, 0).await.as_deref(), Some("new"));
+        member.terminate().await;
+    }
+}
+
+#[tokio::test]
+async fn a_database_of_etcd_within_a_numbered_directory_gets_a_warning() {
+    let site = Site::new();
+    restore_numbered(&site).await;
+    site.tool("install", "-D new m0.etcd/1/member/snap/db").expect("copy a back-up");
+    let member = start_own(&site, 0, &[]);
+    assert_eq!(value(&site, 0).await.as_deref(), Some("old"));
+    member.terminate().await;
+    assert!(site.log(0).contains("m0.etcd/1/member holds the data of an etcd"), "{}", site.log(0));
+}
+
+#[tokio::test]
+async fn a_pipe_in_place_of_a_file_of_a_database_does_not_block_the_start() {
+    let site = Site::new();
+    site.tool("mkdir", "-p m0.etcd/raft m0.etcd/state-of-play").expect("somebody's directories");
+    site.tool("mkfifo", "m0.etcd/raft/CURRENT").expect("a pipe");
+    let _member = site.serve(0, &[]).await;
+    assert_eq!(value(&site, 0).await, None);
+}
+
+#[tokio::test]
 async fn a_restore_of_another_user_gets_the_advice_to_change_its_owner() {
     let Some(tool) = installed(&["etcdutl", "etcdctl"]) else { return };
     let site = Site::new();
