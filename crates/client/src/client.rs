@@ -10,7 +10,10 @@ use futures_util::{Stream, StreamExt as _, stream::BoxStream};
 use hyper_util::rt::TokioIo;
 use metastore_proto::{PASSWORD_METADATA, STAMPS_METADATA};
 use prost::Message;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::{
+    select,
+    time::{Instant, sleep, timeout, timeout_at},
+};
 use tonic::{
     Request, Status, Streaming, body::Body, client::Grpc, metadata::MetadataMap, transport::Channel,
 };
@@ -30,6 +33,12 @@ pub const PAUSE: Duration = Duration::from_millis(100);
 
 /// Time for a member to greet at the first attempt, if there are others.
 const GREETING: Duration = Duration::from_secs(1);
+
+/// Interval at which a member that owes an answer is asked for a sign of life, if there are others.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Method for that sign. It needs neither a user nor a leader, and an error is a sign too.
+const PROBE_METHOD: &str = "grpc.health.v1.Health/Check";
 
 /// Interval of pings on streams. etcd closes connections that ping more often than every 5 s.
 const PING: Duration = Duration::from_secs(10);
@@ -162,6 +171,40 @@ impl Client {
         self.endpoints.rotate_left(1);
     }
 
+    /// Waits for an answer of the member that is being asked. Returns `None` if that member falls
+    /// silent while another one greets. That one is asked from then on.
+    ///
+    /// A dead machine closes no connection, and pings must be too rare to notice that soon.
+    pub async fn unless_silent<T>(&mut self, answer: impl Future<Output = T>) -> Option<T> {
+        select! {
+            biased;
+            answer = answer => Some(answer),
+            () = self.leave_silent_member(), if self.endpoints.len() > 1 => None,
+        }
+    }
+
+    /// Waits until the member is silent and another one greets, and only then changes this client.
+    async fn leave_silent_member(&mut self) {
+        loop {
+            sleep(PROBE_INTERVAL).await;
+            if let Some(channel) = self.channel.clone() {
+                let probe =
+                    unary::<(), ()>(channel, MetadataMap::new(), Mode::Local, PROBE_METHOD, ());
+                if timeout(GREETING, probe).await.is_ok() {
+                    continue;
+                }
+            }
+            // The probe may be queued behind a large answer, so a new connection decides.
+            let mut fresh = self.fork();
+            let has_greeted = fresh.connect().await.is_ok();
+            if has_greeted && fresh.endpoint().to_string() != self.endpoint().to_string() {
+                self.endpoints = fresh.endpoints;
+                self.channel = fresh.channel;
+                return;
+            }
+        }
+    }
+
     /// Returns whether a new login mends this error. The next request then logs in.
     pub fn renews_login(&mut self, error: &str) -> bool {
         self.pass.is_stale_after(error)
@@ -238,14 +281,28 @@ impl Client {
                 self.fail_over();
                 return Err(error);
             };
-            let (channel, metadata) = prepared?;
+            let (channel, metadata) = match prepared {
+                // No member has waited for the end of an election.
+                Err(error) if self.endpoints.len() > 1 && cannot_log_in(&error) => {
+                    last = Some(error);
+                    sleep(PAUSE).await;
+                    continue;
+                }
+                prepared => prepared?,
+            };
             let limit = match mode {
                 // A write gets the whole time: giving up early would only make its outcome unknown.
                 Mode::Write => Instant::now() + self.timeout,
                 Mode::Patient => Instant::now() + FOR_EVER,
                 Mode::Local | Mode::Read => deadline,
             };
-            let failure = match timeout_at(limit, send(channel, metadata)).await {
+            let attempt = timeout_at(limit, send(channel, metadata));
+            let outcome = match self.repeats && mode != Mode::Write {
+                true => self.unless_silent(attempt).await,
+                false => Some(attempt.await),
+            };
+            let Some(outcome) = outcome else { continue };
+            let failure = match outcome {
                 Ok(Ok(answer)) => {
                     self.has_written |= mode == Mode::Write;
                     return Ok(answer);
@@ -322,11 +379,12 @@ impl Client {
         let may_fall_back = !needs_leader && matches!(self.password, Password::Unused);
         let login = self.access.login.clone().filter(|_| may_fall_back);
         let fallback = login.as_deref().and_then(|login| Some((login, login.basic()?)));
-        self.pass.waits_for_leader = fallback.is_none();
+        self.pass.waits_for_others = fallback.is_none();
+        // A member that is cut off would use up the time in which another one can answer.
+        self.pass.waits_for_leader = fallback.is_none() && self.endpoints.len() == 1;
         let mut others = self.endpoints.len() - 1;
         while let Some(error) = self.ask_for_token().await? {
-            let can_read = error.says("no leader") || error.says("not supported for learner");
-            if let Some((login, password)) = fallback.as_ref().filter(|_| can_read) {
+            if let Some((login, password)) = fallback.as_ref().filter(|_| cannot_log_in(&error)) {
                 let order = self.endpoints.clone();
                 if !self.await_token(login.note_no_leader().await).await? {
                     self.disconnect();
@@ -407,6 +465,11 @@ impl Client {
             patience *= 2;
         }
     }
+}
+
+/// Returns whether a member gives nobody a token at present, although it can read its own state.
+fn cannot_log_in(error: &Error) -> bool {
+    error.says("no leader") || error.says("not supported for learner")
 }
 
 /// Makes a lost leader an unknown outcome for changes of members. Their answer lists the members,

@@ -88,7 +88,7 @@ impl Login {
         let asking = self.authenticate(member, pass.waits_for_leader);
         let mut newest = match self.newest.try_lock() {
             Ok(newest) => newest,
-            Err(_) if pass.waits_for_leader => self.newest.lock().await,
+            Err(_) if pass.waits_for_others => self.newest.lock().await,
             // The other client may be waiting for a leader, so this one gets a token of its own.
             Err(_) => return Ok(Given { number: refused, token: asking.await? }),
         };
@@ -140,6 +140,8 @@ pub struct Pass {
     value: Option<HeaderValue>,
     /// Whether a login waits for an election to end. Otherwise it fails at once.
     pub(crate) waits_for_leader: bool,
+    /// Whether a login waits for those of other clients, to share their token.
+    pub(crate) waits_for_others: bool,
 }
 
 impl Pass {
@@ -152,6 +154,7 @@ impl Pass {
             is_valid: false,
             value: None,
             waits_for_leader: true,
+            waits_for_others: true,
         }
     }
 

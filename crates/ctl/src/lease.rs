@@ -117,6 +117,14 @@ pub async fn revoke(client: &mut Client, id: i64) -> Result<()> {
     client.call(Mode::Write, "Lease/LeaseRevoke", LeaseRevokeRequest { id }).await
 }
 
+/// Ends a lease of this process, unless it has ended. That is idempotent, so it is repeated like a read.
+pub async fn release(client: &mut Client, id: i64) -> Result<()> {
+    match client.call(Mode::Read, "Lease/LeaseRevoke", LeaseRevokeRequest { id }).await {
+        Err(error) if error.exit == Exit::Missing => Ok(()),
+        outcome => outcome,
+    }
+}
+
 /// Returns the state of a lease, or `None` if it has ended.
 pub async fn inspect(
     client: &mut Client,

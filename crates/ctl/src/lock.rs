@@ -89,7 +89,7 @@ impl Lock {
         let outcome = holding.await;
         client.disconnect();
         client.timeout = client.timeout.min(ttl);
-        if lease::revoke(client, id).await.is_err() && outcome.is_ok() {
+        if lease::release(client, id).await.is_err() && outcome.is_ok() {
             note(&format!("the lock could not be released; it ends within {ttl:?}"));
         }
         outcome

@@ -34,6 +34,9 @@ pub const PROBE: Duration = Duration::from_secs(3);
 /// Maximum time for a member to say why it waits. The time of the command may be over by then.
 const CAUSE_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Maximum time for an endpoint to name its cluster. A frozen one delays `status` for so long.
+const CLUSTER_ID_TIMEOUT: Duration = Duration::from_secs(1);
+
 #[derive(Debug, Clone, clap::Args)]
 pub struct Status {
     /// Keep showing it: as a live screen on a terminal, else as a line every second.
@@ -109,6 +112,7 @@ async fn status(client: &mut Client, out: &mut Output) -> Result<()> {
     let printed = out.table(&columns, &rows).and_then(|()| out.flush());
     rows.iter().filter_map(absence).for_each(|absence| note(&absence));
     rows.iter().for_each(warn_of_expiry);
+    warn_of_other_clusters(client).await;
     if has_alarm {
         let remedy = "remove its cause, then run `metastore alarm disarm`";
         return Err(Error::failed("an alarm is raised", remedy));
@@ -125,6 +129,22 @@ async fn status(client: &mut Client, out: &mut Output) -> Result<()> {
         return Err(Error::failed(format!("there is no working majority ({up})"), remedy));
     }
     printed
+}
+
+/// Names the endpoints that are not of the first one's cluster, because any command may fail over to them.
+async fn warn_of_other_clusters(client: &Client) {
+    let identify = async |mut client: Client| {
+        let header = timeout(CLUSTER_ID_TIMEOUT, of(&mut client)).await.ok()?.ok()?.header?;
+        (header.cluster_id != 0).then(|| (client.endpoint().to_string(), header.cluster_id))
+    };
+    let mut answers = join_all(client.each().into_iter().map(identify)).await.into_iter().flatten();
+    let Some((first, first_id)) = answers.next() else { return };
+    for (other, _) in answers.filter(|(_, cluster_id)| *cluster_id != first_id) {
+        note(&format!(
+            "{first} and {other} belong to different clusters, and a write may go to either; \
+             correct --endpoints"
+        ));
+    }
 }
 
 /// Returns the state of each member.

@@ -72,12 +72,13 @@ impl Watcher {
     pub async fn events(&mut self, client: &mut Client) -> Result<Vec<Event>> {
         let answer = match &mut self.stream {
             None => self.open(client).await?,
-            Some(stream) => match stream.message().await {
-                Ok(Some(answer)) => answer,
-                Err(status) if Verdict::of(&status) == Verdict::Refused => {
+            Some(stream) => match client.unless_silent(stream.message()).await {
+                None => self.open(client).await?,
+                Some(Ok(Some(answer))) => answer,
+                Some(Err(status)) if Verdict::of(&status) == Verdict::Refused => {
                     return self.cancelled(client, status.message()).await;
                 }
-                _ => {
+                Some(_) => {
                     client.fail_over();
                     sleep(PAUSE).await;
                     self.open(client).await?

@@ -213,3 +213,30 @@ async fn a_password_is_enough_to_read_a_member_that_is_losing_its_leader() {
     let read = as_root(cluster.http(1).url(), &["get", "key", "--stale", "--timeout=30s"]);
     assert_eq!(read.trim(), "value");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_login_passes_over_members_without_a_leader() {
+    // This cluster stands for members that are cut off. Logins that waited there would outlast the client.
+    let mut cut_off = Cluster::start_with(2, &[("--request-timeout", "60s")]).await;
+    enable_users_and_lose_quorum(&mut cut_off).await;
+    let working = Cluster::start(1).await;
+    enable_users(Port(working.node(1).client_port())).await;
+    let leaderless = [cut_off.http(1).url(); 4].join(",");
+    as_root(
+        &format!("{leaderless},{}", working.http(1).url()),
+        &["put", "k", "v", "--timeout=20s"],
+    );
+
+    let put = ["put", "k", "v", "--user=root:secret", "--timeout=3s", "--endpoints", &leaderless];
+    let why = refusal(&put);
+    assert!(why.contains("no leader"), "{why}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_login_outlasts_an_election() {
+    let mut cluster = Cluster::start(2).await;
+    enable_users_and_lose_quorum(&mut cluster).await;
+    let urls = [1, 2].map(|id| cluster.http(id).url()).join(",");
+    cluster.node_mut(2).spawn();
+    as_root(&urls, &["put", "k", "v", "--timeout=60s"]);
+}
