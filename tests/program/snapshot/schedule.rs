@@ -2,6 +2,7 @@
 
 use std::{fs, path::Path};
 
+use metastore_harness::testing::json_lines;
 use rustix::fs::{FlockOperation, flock};
 
 use super::{Cluster, client, fill, keys, path, refusal, report, revision};
@@ -70,6 +71,10 @@ async fn only_a_quorum_lets_an_older_revision_displace_a_newer_one() {
     fs::remove_file(dir.join(&before[0])).expect("a deletion");
     for _ in 0..2 {
         assert!(report(&save(&behind_url)).contains("may lack acknowledged writes"));
+    }
+    for (urls, is_confirmed) in [(&behind_url, false), (&both, true)] {
+        let printed = report(&[&save(urls)[..], &["--output=json"]].concat());
+        assert_eq!(json_lines(&printed)[0]["confirmed"], is_confirmed, "{printed}");
     }
 }
 
