@@ -86,7 +86,17 @@ pub fn snapshots(dir: &Path) -> io::Result<Vec<PathBuf>> {
     if !snap.is_dir() {
         return Ok(Vec::new());
     }
-    databases(&snap, &["made-", "recv-", "receiving-", "received-"])
+    let mut paths = databases(&snap, &["made-", "recv-", "receiving-", "received-"])?;
+    paths.retain(|path| !is_foreign_database(path));
+    Ok(paths)
+}
+
+/// Returns whether the column families show that a database is no state. They show nothing in a
+/// transfer, whose manifest may be cut short.
+fn is_foreign_database(dir: &Path) -> bool {
+    let name = dir.file_name().unwrap_or_default().as_encoded_bytes();
+    let is_transfer = name.starts_with(b"recv-") && dir.join(super::sums::SUMS).exists();
+    !is_transfer && probe::family_names(dir).is_ok() && !has_state_families(dir)
 }
 
 /// Returns the sorted directories that are named by a prefix and numbers, and hold a database or a
@@ -141,6 +151,27 @@ fn is_database_file(name: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_database_of_another_program_is_no_snapshot() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut options = rocksdb::Options::default();
+        options.create_if_missing(true);
+        options.create_missing_column_families(true);
+        let create = |name: &str, families: &[&str]| {
+            let path = dir.path().join(SNAP).join(name);
+            rocksdb::DB::open_cf(&options, &path, families).unwrap();
+            path
+        };
+        let back_up = create("made-2024", &[]);
+        create("received-2024-01-31", &["orders", "customers"]);
+        let whole = create("made-1", &Vec::from_iter(STATE_FAMILIES.iter().map(|it| it.name())));
+        let cut_short = create("recv-1", &[]);
+        for hashed in [&back_up, &cut_short] {
+            fs::write(hashed.join(crate::storage::sums::SUMS), "").unwrap();
+        }
+        assert_eq!(snapshots(dir.path()).unwrap(), [whole, cut_short]);
+    }
 
     #[test]
     fn a_similar_name_does_not_make_a_file_ours() {
