@@ -4,16 +4,16 @@
 //! member has to greet before it gets a request, so a dead or frozen one is passed over without
 //! making an outcome unknown.
 
+mod silence;
+
 use std::{error::Error as _, time::Duration};
 
 use futures_util::{Stream, StreamExt as _, stream::BoxStream};
 use hyper_util::rt::TokioIo;
 use metastore_proto::{PASSWORD_METADATA, STAMPS_METADATA};
 use prost::Message;
-use tokio::{
-    select,
-    time::{Instant, sleep, timeout, timeout_at},
-};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio_util::io::InspectReader;
 use tonic::{
     Request, Status, Streaming, body::Body, client::Grpc, metadata::MetadataMap, transport::Channel,
 };
@@ -28,17 +28,13 @@ use crate::{
     tls::Protocol,
 };
 
+pub(crate) use silence::ReceivedBytes;
+
 /// Pause before the members are asked again.
 pub const PAUSE: Duration = Duration::from_millis(100);
 
 /// Time for a member to greet at the first attempt, if there are others.
 const GREETING: Duration = Duration::from_secs(1);
-
-/// Interval at which a member that owes an answer is asked for a sign of life, if there are others.
-const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Method for that sign. It needs neither a user nor a leader, and an error is a sign too.
-const PROBE_METHOD: &str = "grpc.health.v1.Health/Check";
 
 /// Interval of pings on streams. etcd closes connections that ping more often than every 5 s.
 const PING: Duration = Duration::from_secs(10);
@@ -81,6 +77,8 @@ pub struct Client {
     endpoints: Vec<Endpoint>,
     access: Access,
     channel: Option<Channel>,
+    /// Bytes on the last channel, which a stream may keep open.
+    received: ReceivedBytes,
     pass: Pass,
     password: Password,
     /// Time to wait for the answer to each request.
@@ -107,6 +105,7 @@ impl Client {
             endpoints,
             access,
             channel: None,
+            received: ReceivedBytes::default(),
             pass,
             password: Password::Unused,
             timeout,
@@ -123,7 +122,12 @@ impl Client {
 
     /// Like [`fork`](Self::fork), on the connection of this client and with its rule for repeating.
     pub fn share(&self) -> Self {
-        Self { channel: self.channel.clone(), repeats: self.repeats, ..self.fork() }
+        Self {
+            channel: self.channel.clone(),
+            received: self.received.clone(),
+            repeats: self.repeats,
+            ..self.fork()
+        }
     }
 
     /// Returns one client for each endpoint.
@@ -146,6 +150,7 @@ impl Client {
             endpoints,
             access,
             channel: None,
+            received: ReceivedBytes::default(),
             pass,
             password: Password::Unused,
             timeout: self.timeout,
@@ -169,40 +174,6 @@ impl Client {
     pub fn fail_over(&mut self) {
         self.disconnect();
         self.endpoints.rotate_left(1);
-    }
-
-    /// Waits for an answer of the member that is being asked. Returns `None` if that member falls
-    /// silent while another one greets. That one is asked from then on.
-    ///
-    /// A dead machine closes no connection, and pings must be too rare to notice that soon.
-    pub async fn unless_silent<T>(&mut self, answer: impl Future<Output = T>) -> Option<T> {
-        select! {
-            biased;
-            answer = answer => Some(answer),
-            () = self.leave_silent_member(), if self.endpoints.len() > 1 => None,
-        }
-    }
-
-    /// Waits until the member is silent and another one greets, and only then changes this client.
-    async fn leave_silent_member(&mut self) {
-        loop {
-            sleep(PROBE_INTERVAL).await;
-            if let Some(channel) = self.channel.clone() {
-                let probe =
-                    unary::<(), ()>(channel, MetadataMap::new(), Mode::Local, PROBE_METHOD, ());
-                if timeout(GREETING, probe).await.is_ok() {
-                    continue;
-                }
-            }
-            // The probe may be queued behind a large answer, so a new connection decides.
-            let mut fresh = self.fork();
-            let has_greeted = fresh.connect().await.is_ok();
-            if has_greeted && fresh.endpoint().to_string() != self.endpoint().to_string() {
-                self.endpoints = fresh.endpoints;
-                self.channel = fresh.channel;
-                return;
-            }
-        }
     }
 
     /// Returns whether a new login mends this error. The next request then logs in.
@@ -260,7 +231,7 @@ impl Client {
         let channel = timeout(self.timeout, self.connect()).await.ok()?.ok()?;
         self.disconnect();
         let asking = channel.clone().oneshot(request.body(Body::empty()).ok()?);
-        let answer = timeout(self.timeout, asking).await.ok()?.ok()?;
+        let answer = self.unless_silent(timeout(self.timeout, asking)).await?.ok()?.ok()?;
         let is_json = answer.headers().get("content-type")?.to_str().ok()?.contains("json");
         (is_json && answer.status().is_success()).then(|| {
             self.channel = Some(channel);
@@ -424,7 +395,11 @@ impl Client {
     /// Logs in at the first member that greets. Returns why it gave no token, if another one may.
     async fn ask_for_token(&mut self) -> Result<Option<Error>> {
         self.connect().await?;
-        match self.endpoints[0].log_in(&mut self.pass).await {
+        // A copy of this client watches the member, because the caller turns to the next one.
+        let mut copy = self.share();
+        let login = self.endpoints[0].log_in(&mut self.pass);
+        let Some(outcome) = copy.unless_silent(login).await else { return Ok(Some(self.late())) };
+        match outcome {
             Ok(()) => Ok(None),
             Err(Unusable::Unfit(wrong)) if wrong.what.contains("authentication failed") => {
                 Err(wrong.into())
@@ -445,7 +420,9 @@ impl Client {
         loop {
             let (mut causes, mut unfit) = (Vec::new(), None);
             for _ in 0..count {
-                match timeout(patience, dial(self.endpoint().clone())).await {
+                self.received = ReceivedBytes::default();
+                match timeout(patience, dial(self.endpoint().clone(), self.received.clone())).await
+                {
                     Ok(Ok(channel)) => return Ok(self.channel.insert(channel).clone()),
                     Ok(Err(Unusable::Unfit(failure))) => unfit = Some(failure),
                     Ok(Err(Unusable::Unreachable(cause))) => {
@@ -481,13 +458,16 @@ fn doubted(mode: Mode, method: &str, status: Status) -> Status {
     if is_change && is_lost { Status::unknown("the leader was lost") } else { status }
 }
 
-async fn dial(endpoint: Endpoint) -> Result<Channel, Unusable> {
+async fn dial(endpoint: Endpoint, received: ReceivedBytes) -> Result<Channel, Unusable> {
     endpoint.check().await?;
-    channel(endpoint).await.map_err(Unusable::Unreachable)
+    channel(endpoint, received).await.map_err(Unusable::Unreachable)
 }
 
 /// Opens a connection without waiting for the member's greeting. Fails with the cause.
-pub(crate) async fn channel(endpoint: Endpoint) -> Result<Channel, String> {
+pub(crate) async fn channel(
+    endpoint: Endpoint,
+    received: ReceivedBytes,
+) -> Result<Channel, String> {
     let broken = |error: tonic::transport::Error| {
         let cause = std::iter::successors(error.source(), |&cause| cause.source()).last();
         cause.map_or_else(|| error.to_string(), ToString::to_string)
@@ -496,7 +476,12 @@ pub(crate) async fn channel(endpoint: Endpoint) -> Result<Channel, String> {
     let settings = tonic::transport::Endpoint::from_shared(origin).map_err(broken)?;
     let connector = tower::service_fn(move |_: http::Uri| {
         let endpoint = endpoint.clone();
-        async move { endpoint.connect(Protocol::Http2).await.map(TokioIo::new) }
+        let received = received.clone();
+        async move {
+            let socket = endpoint.connect(Protocol::Http2).await;
+            let count = move |bytes: &[u8]| received.add(bytes.len());
+            socket.map(|socket| TokioIo::new(InspectReader::new(socket, count)))
+        }
     });
     let settings = settings.http2_keep_alive_interval(PING).keep_alive_timeout(PING);
     settings.connect_with_connector(connector).await.map_err(broken)

@@ -9,7 +9,7 @@ use tokio::{sync::Mutex, time::Instant};
 use tonic::metadata::{MetadataMap, MetadataValue};
 
 use crate::{
-    client::{Mode, channel, unary},
+    client::{Mode, ReceivedBytes, channel, unary},
     endpoint::Endpoint,
     failure::Trouble,
 };
@@ -109,7 +109,8 @@ impl Login {
         if !waits_for_leader {
             metadata.insert("hasleader", MetadataValue::from_static("true"));
         }
-        let channel = channel(member.clone()).await.map_err(Trouble::Broken)?;
+        let channel =
+            channel(member.clone(), ReceivedBytes::default()).await.map_err(Trouble::Broken)?;
         let request =
             AuthenticateRequest { name: self.user.clone(), password: self.password.clone() };
         match unary(channel, metadata, Mode::Read, AUTHENTICATE, request).await {

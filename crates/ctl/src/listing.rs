@@ -70,10 +70,10 @@ async fn list(
     if let Some(mut page) = page.filter(|page| page.headers().contains_key("x-metastore-revision"))
     {
         let mut buffer = BytesMut::new();
-        'page: loop {
-            match tokio::time::timeout(client.timeout, page.body_mut().frame()).await {
-                Ok(Some(Ok(frame))) => buffer.extend(frame.into_data()),
-                Ok(None) if buffer.is_empty() => return Ok(()),
+        'page: while let Some(frame) = client.in_time(page.body_mut().frame()).await {
+            match frame {
+                Some(Ok(frame)) => buffer.extend(frame.into_data()),
+                None if buffer.is_empty() => return Ok(()),
                 _ => break,
             }
             while let Some(end) = buffer.iter().position(|byte| *byte == b'\n') {
@@ -82,7 +82,8 @@ async fn list(
                 visit(entry)?;
             }
         }
-        client.fail_over();
+        // The next request goes to the first member that greets.
+        client.disconnect();
     }
     while let Some(kv) = scan.next(client).await? {
         let folder = folders(&kv.key, prefix.len()).next().filter(|_| has_folders);

@@ -150,10 +150,11 @@ impl Scan {
     async fn fetch(&mut self, client: &mut Client) -> Result<RangeResponse> {
         let request = RangeRequest { keys_only: self.keys_only, ..self.rest.request(self.view) };
         if let Some(stream) = &mut self.stream {
-            match tokio::time::timeout(client.timeout, stream.message()).await {
-                Ok(Ok(Some(chunk))) => return Ok(chunk.range_response.unwrap_or_default()),
-                Ok(Ok(None)) => self.is_done = true,
-                _ => client.fail_over(),
+            match client.in_time(stream.message()).await {
+                Some(Ok(Some(chunk))) => return Ok(chunk.range_response.unwrap_or_default()),
+                Some(Ok(None)) => self.is_done = true,
+                Some(Err(_)) => client.fail_over(),
+                None => {}
             }
             self.stream = None;
         } else if let Some(limit) = self.page {

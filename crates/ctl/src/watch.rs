@@ -73,7 +73,11 @@ impl Watcher {
         let answer = match &mut self.stream {
             None => self.open(client).await?,
             Some(stream) => match client.unless_silent(stream.message()).await {
-                None => self.open(client).await?,
+                None => match self.open(client).await {
+                    Ok(first) => first,
+                    // The others may lack a quorum while this member pauses, so its stream stays.
+                    Err(_) => return Ok(Vec::new()),
+                },
                 Some(Ok(Some(answer))) => answer,
                 Some(Err(status)) if Verdict::of(&status) == Verdict::Refused => {
                     return self.cancelled(client, status.message()).await;
@@ -152,12 +156,13 @@ impl Watcher {
         };
         let deadline = Instant::now() + client.timeout;
         client.wants_stamps = true;
-        // The new stream sends them again.
-        self.stamps.clear();
         loop {
             match client.stream(Mode::Read, "Watch/Watch", &requests).await {
                 Ok((first, stream)) => {
-                    (self.stream, self.received) = (Some(stream), 0);
+                    self.stream = Some(stream);
+                    self.received = 0;
+                    // The new stream sends them again.
+                    self.stamps.clear();
                     return Ok(first);
                 }
                 // The only member may be restarting.

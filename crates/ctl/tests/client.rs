@@ -14,6 +14,8 @@ mod imports;
 mod keys;
 #[path = "client/safety.rs"]
 mod safety;
+#[path = "client/silence.rs"]
+mod silence;
 
 use std::{
     io::{Read as _, Write as _},

@@ -1,8 +1,7 @@
 //! Members that are down, frozen or without a leader, and answers that get lost.
 
-use std::{io, time::Duration};
+use std::io;
 
-use metastore_client::{Access, Client, Mode};
 use metastore_harness::testing::{Cluster, free_port};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -75,49 +74,6 @@ async fn commands_move_on_until_the_majority_is_lost() {
     sh.fails("$M put k never --timeout 2s", 1, "has no leader");
     sh.fails("$M status", 1, "no working majority (1 of 3");
     assert_eq!(sh.ok("$M get k --stale"), "c");
-}
-
-#[tokio::test]
-async fn a_waiting_lock_leaves_a_frozen_leader() {
-    let mut cluster = Cluster::start(3).await;
-    cluster.lead(1).await;
-    let followers = Shell::of(&cluster, &[2, 3]);
-    followers.ok("$M put l/holder x");
-    // Pings alone would notice the silence only after the wait has ended.
-    let waiter =
-        Shell::of(&cluster, &[1, 2, 3]).start("exec $M lock l --ttl 300 --wait 18s -- true");
-    let metrics = format!("curl -s {}/metrics", cluster.http(1).url());
-    followers.until(&format!("{metrics} | grep -x 'metastore_watches 1'")).await;
-    cluster.node_mut(1).pause();
-    cluster.leader().await;
-    followers.ok("$M del l/holder");
-    waiter.ends(0);
-}
-
-#[tokio::test]
-async fn a_read_leaves_a_member_that_has_frozen_since_the_last_one() {
-    let mut cluster = Cluster::start(2).await;
-    let urls = [1, 2].map(|id| cluster.http(id).url().to_owned());
-    // Pings alone would notice the silence only after this timeout.
-    let mut client = Client::new(&urls, Access::default(), Duration::from_secs(18)).unwrap();
-    client.call::<(), ()>(Mode::Local, "Maintenance/Status", ()).await.unwrap();
-    let asked = urls.iter().position(|url| *url == client.endpoint().to_string()).unwrap();
-    cluster.node_mut(asked as u64 + 1).pause();
-    client.call::<(), ()>(Mode::Local, "Maintenance/Status", ()).await.unwrap();
-    assert_eq!(client.endpoint().to_string(), urls[1 - asked]);
-}
-
-#[tokio::test]
-async fn a_lock_is_released_although_the_leader_freezes() {
-    let mut cluster = Cluster::start(3).await;
-    cluster.lead(1).await;
-    let followers = Shell::of(&cluster, &[2, 3]);
-    let mut holder = followers.start("exec $M lock l --ttl 300 -- sh -c 'echo held; read line'");
-    holder.read_until("held\n");
-    cluster.node_mut(1).pause();
-    holder.answer("done");
-    assert_eq!(holder.ends(0).1, "");
-    followers.ok("$M lock l --wait 0 -- true");
 }
 
 #[tokio::test]
