@@ -77,10 +77,7 @@ pub(super) fn are_readable(dir: &Path) -> bool {
 /// When the manifest has damage that RocksDB cannot get past, or cannot be read.
 pub(super) fn check_manifest(dir: &Path) -> Result<(), Fatal> {
     let path = dir.join("CURRENT");
-    // Opening a pipe would wait for a writer.
-    if path.exists() && !path.is_file() {
-        return Err(Fatal::corrupt(format!("{} is not a regular file", path.display())));
-    }
+    check_regular(&path)?;
     // A new database has no such file, and RocksDB reports one that names no manifest.
     let current = fs::read_to_string(path).unwrap_or_default();
     let name = current.trim_end();
@@ -90,8 +87,17 @@ pub(super) fn check_manifest(dir: &Path) -> Result<(), Fatal> {
     }
 }
 
+/// Refuses anything but a regular file or a missing one. Opening a pipe would wait for a writer.
+fn check_regular(path: &Path) -> Result<(), Fatal> {
+    if path.metadata().is_ok_and(|metadata| !metadata.is_file()) {
+        return Err(fatal("read", path, "it is not a regular file"));
+    }
+    Ok(())
+}
+
 /// Returns the offset at which a file has to be cut, if there is one.
 fn check(path: &Path, number: u64) -> Result<Option<u64>, Fatal> {
+    check_regular(path)?;
     match File::open(path).and_then(|file| scan(file, number)) {
         Ok(Verdict::Readable) => Ok(None),
         Ok(Verdict::CutAt(offset)) => Ok(Some(offset)),

@@ -108,6 +108,10 @@ async fn a_pipe_in_place_of_a_file_of_a_database_does_not_block_the_start() {
     let site = Site::new();
     site.tool("mkdir", "-p m0.etcd/raft m0.etcd/state-of-play").expect("somebody's directories");
     site.tool("mkfifo", "m0.etcd/raft/CURRENT").expect("a pipe");
+    site.serve(0, &[]).await.terminate().await;
+
+    site.tool("mv", "m0.etcd/raft/CURRENT m0.etcd/raft/MANIFEST-000005").expect("rename it");
+    fs::write(site.place.path("m0.etcd/raft/CURRENT"), "MANIFEST-000005\n").expect("name it");
     let _member = site.serve(0, &[]).await;
     assert_eq!(value(&site, 0).await, None);
 }
