@@ -96,6 +96,8 @@ impl Lifecycle {
         let has_quorum = witnesses.iter().any(|peer| survey.has_quorum(peer, None));
         witnesses.retain(|peer| !has_quorum || survey.has_quorum(peer, None));
         if self.damage().is_none() && witnesses.iter().any(|peer| self.is_expected(peer, survey)) {
+            // A founder that has withdrawn prevents nothing once the others work without it.
+            self.withdrawal.take_if(|_| has_quorum);
             return true;
         }
         let Some(witness) = witnesses.first() else { return self.may_go_on_alone(effects) };

@@ -123,6 +123,26 @@ fn founders_wait_for_all() {
 }
 
 #[test]
+fn a_founder_that_has_withdrawn_follows_the_others_once_they_have_a_quorum() {
+    let mut world = healing((3, 3, false));
+    world.machines[0].is_firewalled = true;
+    world.all().for_each(|at| assert!(world.act(Action::Start, at)));
+    world.settle();
+    assert!(world.data(0).is_some() && world.act(Action::Restore, 2));
+    world.settle();
+    world.machines[0].is_firewalled = false;
+    world.settle();
+    assert!(
+        world.data(1).is_none(),
+        "its vote would let the empty store displace the restored one"
+    );
+
+    assert!(world.act(Action::Wipe, 2));
+    world.heal();
+    assert!(world.is_whole());
+}
+
+#[test]
 fn the_limit_raises_an_alarm_until_an_hour_has_passed() {
     let mut world = healing((3, 3, true));
     world.replacement_limit = 2;
