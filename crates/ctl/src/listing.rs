@@ -69,8 +69,11 @@ async fn list(
     let page = client.page(&path).await;
     if let Some(mut page) = page.filter(|page| page.headers().contains_key("x-metastore-revision"))
     {
+        let span = Span::prefix(prefix);
         let mut buffer = BytesMut::new();
-        'page: while let Some(frame) = client.in_time(page.body_mut().frame()).await {
+        'page: while let Some(frame) =
+            client.next_part(&span, scan.view, page.body_mut().frame()).await
+        {
             match frame {
                 Some(Ok(frame)) => buffer.extend(frame.into_data()),
                 None if buffer.is_empty() => return Ok(()),

@@ -147,6 +147,7 @@ async fn deletion(client: &mut Client, key: &Bytes, created: i64) {
                 return;
             }
             let mut watcher = Watcher::new(span.clone(), revision_of(found.header) + 1);
+            watcher.needs_history = false;
             while let Ok(events) = watcher.events(client).await {
                 if events.iter().any(|event| event.r#type() == EventType::Delete) {
                     return;

@@ -1,6 +1,6 @@
 //! Reads any number of keys at one revision, a chunk at a time.
 
-use std::{cmp::Ordering, collections::VecDeque, mem};
+use std::{cmp::Ordering, collections::VecDeque, mem, pin::pin};
 
 use bytes::Bytes;
 use metastore_proto::{
@@ -8,6 +8,7 @@ use metastore_proto::{
     mvccpb::KeyValue,
 };
 use prost::Message as _;
+use tokio::time::timeout;
 use tonic::Streaming;
 
 use crate::{
@@ -99,6 +100,28 @@ impl Client {
         let answer = self.range(RangeRequest { count_only: true, ..request }).await?;
         Ok(view.rev.unwrap_or(revision_of(answer.header)))
     }
+
+    /// Returns whether a compaction may have passed a view. A stream at that view is then worth the wait
+    /// for a silent member, because no other one would open it again.
+    pub async fn may_be_compacted(&mut self, span: &Span, view: View) -> bool {
+        self.revision(span, view).await.is_err_and(|error| !error.says("future revision"))
+    }
+
+    /// Waits for the next part of a stream that reads a span at a view. Returns `None` if the member is
+    /// late or silent, and has then turned to another one.
+    pub async fn next_part<T>(
+        &mut self,
+        span: &Span,
+        view: View,
+        part: impl Future<Output = T>,
+    ) -> Option<T> {
+        let mut part = pin!(timeout(self.timeout, part));
+        match self.unless_silent(&mut part).await {
+            Some(outcome) => outcome.inspect_err(|_| self.fail_over()).ok(),
+            None if self.may_be_compacted(span, view).await => part.await.ok(),
+            None => None,
+        }
+    }
 }
 
 /// Cursor over keys. Prefers `RangeStream`, because every page of `Range` counts all keys behind
@@ -150,7 +173,7 @@ impl Scan {
     async fn fetch(&mut self, client: &mut Client) -> Result<RangeResponse> {
         let request = RangeRequest { keys_only: self.keys_only, ..self.rest.request(self.view) };
         if let Some(stream) = &mut self.stream {
-            match client.in_time(stream.message()).await {
+            match client.next_part(&self.rest, self.view, stream.message()).await {
                 Some(Ok(Some(chunk))) => return Ok(chunk.range_response.unwrap_or_default()),
                 Some(Ok(None)) => self.is_done = true,
                 Some(Err(_)) => client.fail_over(),

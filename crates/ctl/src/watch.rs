@@ -39,6 +39,8 @@ pub struct Watcher {
     pub polls: bool,
     /// Whether the events have the previous states of their keys.
     pub wants_previous: bool,
+    /// Whether the caller fails if a compaction ends the watch.
+    pub needs_history: bool,
     /// Stamps from those of the last events on, ascending.
     stamps: VecDeque<Stamp>,
     /// Revision of the compaction that has ended the watch.
@@ -55,6 +57,7 @@ impl Watcher {
             received: 0,
             polls: false,
             wants_previous: false,
+            needs_history: true,
             stamps: VecDeque::new(),
             compacted: None,
             stream: None,
@@ -73,10 +76,9 @@ impl Watcher {
         let answer = match &mut self.stream {
             None => self.open(client).await?,
             Some(stream) => match client.unless_silent(stream.message()).await {
-                None => match self.open(client).await {
-                    Ok(first) => first,
-                    // The others may lack a quorum while this member pauses, so its stream stays.
-                    Err(_) => return Ok(Vec::new()),
+                None => match self.reopen(client).await {
+                    Some(first) => first,
+                    None => return Ok(Vec::new()),
                 },
                 Some(Ok(Some(answer))) => answer,
                 Some(Err(status)) if Verdict::of(&status) == Verdict::Refused => {
@@ -98,6 +100,16 @@ impl Watcher {
             return self.cancelled(client, &answer.cancel_reason).await;
         }
         Ok(self.accept(answer))
+    }
+
+    /// Replaces the stream of a silent member. Keeps it if the others lack a quorum or the history,
+    /// because that member may only pause.
+    async fn reopen(&mut self, client: &mut Client) -> Option<WatchResponse> {
+        let view = View { rev: Some(self.next), ..View::default() };
+        if self.needs_history && client.may_be_compacted(&self.span, view).await {
+            return None;
+        }
+        self.open(client).await.ok()
     }
 
     async fn cancelled(&mut self, client: &mut Client, reason: &str) -> Result<Vec<Event>> {

@@ -50,13 +50,6 @@ impl Client {
         }
     }
 
-    /// Waits for the next part of a stream. Returns `None` if the member is late or silent, and has then
-    /// turned to another one.
-    pub async fn in_time<T>(&mut self, part: impl Future<Output = T>) -> Option<T> {
-        let part = self.unless_silent(timeout(self.timeout, part)).await?;
-        part.inspect_err(|_| self.fail_over()).ok()
-    }
-
     /// Waits until the member is silent and another one greets, and only then changes this client.
     async fn leave_silent_member(&mut self) {
         loop {

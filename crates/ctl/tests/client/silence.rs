@@ -42,6 +42,20 @@ async fn relay_slowly(client: TcpStream, port: u16) -> io::Result<()> {
     Ok(())
 }
 
+/// Compacts the history beyond the revision of every stream that is open.
+fn compact_further_writes(sh: &Shell) {
+    sh.ok("$M put other 1; $M put other 2");
+    sh.ok(&format!("$M compact {}", sh.json("$M get other")["mod_revision"]));
+}
+
+/// Returns the number of Range calls that a member has ended.
+fn ended_reads(cluster: &Cluster, id: u64) -> u64 {
+    let metrics = Shell::of(cluster, &[id]).ok("curl -s $METASTORE_ENDPOINTS/metrics");
+    let lines =
+        metrics.lines().filter(|it| it.contains("handled_total") && it.contains("\"Range\""));
+    lines.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok()).sum()
+}
+
 #[tokio::test]
 async fn a_waiting_lock_leaves_a_frozen_leader() {
     let mut cluster = Cluster::start(3).await;
@@ -53,6 +67,7 @@ async fn a_waiting_lock_leaves_a_frozen_leader() {
         Shell::of(&cluster, &[1, 2, 3]).start("exec $M lock l --ttl 300 --wait 18s -- true");
     let metrics = format!("curl -s {}/metrics", cluster.http(1).url());
     followers.until(&format!("{metrics} | grep -x 'metastore_watches 1'")).await;
+    compact_further_writes(&followers);
     cluster.node_mut(1).pause();
     cluster.leader().await;
     followers.ok("$M del l/holder");
@@ -117,12 +132,36 @@ async fn a_watch_waits_for_a_paused_member_if_no_other_has_a_leader() {
     let mut watch = sh.start("exec $M watch k --rev 2 -n 2 --timeout 5s");
     watch.read_until("2 put k a\n");
 
+    let reads = ended_reads(&leaderless, 1);
     cluster.node_mut(1).pause();
-    sh.until(&format!(
-        "curl -s {other}/metrics | grep 'started_total.*etcdserverpb.Watch.* [1-9]'"
-    ))
-    .await;
+    eventually("the watch asks", async || (ended_reads(&leaderless, 1) > reads).then_some(()))
+        .await;
     cluster.node_mut(1).resume();
     cluster.http(1).put("k", "b").await;
     assert_eq!(watch.ends(0).0, "3 put k b\n");
+}
+
+#[tokio::test]
+async fn streams_wait_for_a_paused_member_if_their_revision_is_compacted() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.lead(3).await;
+    // The export exceeds all buffers, so it stalls while nobody reads its output.
+    for number in 0..24 {
+        cluster.http(3).put(&format!("big/{number}"), &"x".repeat(1_000_000)).await;
+    }
+    cluster.http(3).put("k", "a").await;
+    let sh = Shell::of(&cluster, &[1, 2]);
+    let mut watch = sh.start("exec $M watch k --rev 2 -n 2");
+    watch.read_until("put k a\n");
+    let mut export = sh.start("exec $M export big/");
+    export.read_until("{");
+    compact_further_writes(&Shell::of(&cluster, &[3]));
+
+    cluster.node_mut(1).pause();
+    let export = std::thread::spawn(|| export.ends(0).0);
+    eventually("both ask", async || (ended_reads(&cluster, 2) >= 2).then_some(())).await;
+    cluster.node_mut(1).resume();
+    cluster.http(3).put("k", "b").await;
+    assert!(watch.ends(0).0.ends_with("put k b\n"));
+    assert_eq!(export.join().unwrap().matches("big/").count(), 24);
 }
