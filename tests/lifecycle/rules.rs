@@ -74,7 +74,9 @@ impl World {
                 let is_rival = world.data(second).is_some_and(|data| {
                     // A healing member can found a cluster by accident, which has an id of its own.
                     // Only a force is meant to serve beside a cluster that lists it.
+                    // Notices count only under one id, so the accident must be able to call back.
                     let is_accident = world.heals()
+                        && world.reaches(second, first)
                         && data.origin().is_empty()
                         && members.members.iter().any(|it| machine_at(&it.peer_url) == second);
                     (data.identity.cluster_id == written.identity.cluster_id || is_accident)
