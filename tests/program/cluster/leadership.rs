@@ -165,24 +165,25 @@ async fn sigterm_interrupts_a_slow_start() {
     let mut cluster = Cluster::start(1).await;
     cluster.http(1).put("key", "value").await;
     cluster.node_mut(1).stop().await;
-    // A FIFO, which cannot be read to its end, simulates a large database.
-    let current = cluster.node(1).data().join("raft/CURRENT");
-    let kept = current.with_extension("kept");
-    fs::rename(&current, &kept).expect("the database names its manifest");
-    let made = Command::new("mkfifo").arg(&current).status().expect("run mkfifo");
+    // A FIFO, which cannot be read to its end, simulates a large database. RocksDB reads this file
+    // while it opens one.
+    let identity = cluster.node(1).data().join("raft/IDENTITY");
+    let kept = identity.with_extension("kept");
+    fs::rename(&identity, &kept).expect("the database has an id");
+    let made = Command::new("mkfifo").arg(&identity).status().expect("run mkfifo");
     assert!(made.success());
     cluster.node_mut(1).spawn();
     // Opening succeeds only once a reader has opened the other end.
     let open = async || {
         let mut writer = File::options();
-        writer.write(true).custom_flags(nix::libc::O_NONBLOCK).open(&current).ok()
+        writer.write(true).custom_flags(nix::libc::O_NONBLOCK).open(&identity).ok()
     };
     let writer = eventually("the start reads its database", open).await;
     cluster.node_mut(1).stop().await;
     drop(writer);
     assert!(cluster.node(1).log().contains("before the start has finished"));
 
-    fs::rename(&kept, &current).expect("put the file back");
+    fs::rename(&kept, &identity).expect("put the file back");
     cluster.node_mut(1).start().await;
     assert_eq!(cluster.http(1).get("key").await.as_deref(), Some("value"));
 }
