@@ -253,7 +253,7 @@ impl Client {
                 return Err(error);
             };
             let (channel, metadata) = match prepared {
-                // No member has waited for the end of an election.
+                // With several endpoints a login fails at once, so this loop outlasts an election.
                 Err(error) if self.endpoints.len() > 1 && cannot_log_in(&error) => {
                     last = Some(error);
                     sleep(PAUSE).await;
