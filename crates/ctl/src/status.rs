@@ -133,11 +133,15 @@ async fn status(client: &mut Client, out: &mut Output) -> Result<()> {
 
 /// Names the endpoints that are not of the first one's cluster, because any command may fail over to them.
 async fn warn_of_other_clusters(client: &Client) {
+    let clients = client.each();
+    if clients.len() == 1 {
+        return;
+    }
     let identify = async |mut client: Client| {
         let header = timeout(CLUSTER_ID_TIMEOUT, of(&mut client)).await.ok()?.ok()?.header?;
         (header.cluster_id != 0).then(|| (client.endpoint().to_string(), header.cluster_id))
     };
-    let mut answers = join_all(client.each().into_iter().map(identify)).await.into_iter().flatten();
+    let mut answers = join_all(clients.into_iter().map(identify)).await.into_iter().flatten();
     let Some((first, first_id)) = answers.next() else { return };
     for (other, _) in answers.filter(|(_, cluster_id)| *cluster_id != first_id) {
         note(&format!(
