@@ -330,6 +330,13 @@ pub(super) fn not_admitted(why: &str) -> String {
     format!("this member cannot join under a new id yet: {why}; keep its data, if it has any")
 }
 
+pub(super) fn copy_kept(name: &str) -> String {
+    format!(
+        "this member keeps {name} in its directory, because nothing proves that its cluster has all \
+         writes of that copy; move it elsewhere to free the space"
+    )
+}
+
 pub(super) fn too_many_copies(count: usize) -> String {
     format!(
         "this member has set {count} copies aside that may hold writes which its cluster lacks; keep \

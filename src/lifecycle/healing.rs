@@ -8,7 +8,7 @@ use super::{Effect, Lifecycle, Lineage, Plan, Replicated, Report, Survey, advice
 use crate::{
     machine,
     proto::{Admission, Application, FoundingRecord, Member},
-    raftlog::FOUNDING_POSITION,
+    raftlog::{FOUNDING_POSITION, TermHistory},
 };
 
 /// Maximum number of copies that a member keeps aside. Only those that it cannot prove to be
@@ -33,6 +33,28 @@ pub struct Damage {
     pub what: String,
     /// Lineage of the data; empty if that cannot be read either.
     pub lineage: Lineage,
+}
+
+/// Data that a member has set aside.
+#[derive(Debug, Clone, PartialEq)]
+pub struct SetAsideCopy {
+    /// Name of their directory.
+    pub name: String,
+    /// Their lineage; empty if it is unknown.
+    pub lineage: Lineage,
+    /// History of their log, if that can be read whole. All entries count as committed, because a
+    /// write is acknowledged before its commit index is stored.
+    pub term_history: Option<TermHistory>,
+}
+
+impl SetAsideCopy {
+    /// Returns whether a leader has provably committed every entry of this copy. The lineage alone
+    /// does not prove that: older copies that form a quorum keep it, and lack writes.
+    fn is_dispensable(&self, leader: &Report) -> bool {
+        let is_continued = |log| leader.term_history.continues(log) || mutant!(DeleteOnlyCopy);
+        leader.lineage.continues(&self.lineage)
+            && self.term_history.as_ref().is_some_and(is_continued)
+    }
 }
 
 impl Lifecycle {
@@ -179,9 +201,11 @@ impl Lifecycle {
         let Some((url, leader)) = leaders.get(self.surveys as usize % leaders.len().max(1)) else {
             return effects.push(Effect::Wait(advice::no_leader_to_ask()));
         };
-        let kept = self.copies.iter().filter(|(_, copy)| !leader.lineage.continues(copy));
-        if self.own_data().is_some() && kept.count() >= MAX_COPIES {
-            return effects.push(Effect::Warn(advice::too_many_copies(MAX_COPIES)));
+        if self.own_data().is_some() {
+            let Some(copies) = &self.copies else { return effects.push(Effect::ReadCopies) };
+            if copies.iter().filter(|copy| !copy.is_dispensable(leader)).count() >= MAX_COPIES {
+                return effects.push(Effect::Warn(advice::too_many_copies(MAX_COPIES)));
+            }
         }
         let application = Application {
             member_id: self.options.id,
@@ -190,7 +214,7 @@ impl Lifecycle {
             ticket: self.ticket,
         };
         effects.push(Effect::AskForAdmission((*url).clone(), application));
-        self.asked = Some(leader.lineage.clone());
+        self.asked = Some(Report::clone(leader));
     }
 
     /// Returns the lineage of this member's data, if it has any.
@@ -219,9 +243,13 @@ impl Lifecycle {
         self.remember(entries(&members.members), effects);
         match self.own_data().cloned() {
             Some(lineage) => {
-                let cluster = self.asked.clone().unwrap_or_default();
-                let dispensable = self.copies.iter().filter(|(_, copy)| cluster.continues(copy));
-                effects.extend(dispensable.map(|(name, _)| Effect::DeleteCopy(name.clone())));
+                for copy in self.copies.iter().flatten() {
+                    if self.asked.as_ref().is_some_and(|leader| copy.is_dispensable(leader)) {
+                        effects.push(Effect::DeleteCopy(copy.name.clone()));
+                    } else {
+                        effects.push(Effect::Warn(advice::copy_kept(&copy.name)));
+                    }
+                }
                 effects.push(Effect::SetAside(lineage));
             }
             // Its promises to founders were given under its former id.

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use super::{Applicant, Forks, Lineage, Report, Survey};
+use super::{Applicant, Forks, Lineage, Report, SetAsideCopy, Survey};
 #[cfg(doc)]
 use super::{Lifecycle, forced_members};
 use crate::{
@@ -68,8 +68,6 @@ pub struct Stored {
     pub contacts: Vec<ClusterEntry>,
     /// Facts that keep it from serving.
     pub marks: BTreeSet<Mark>,
-    /// Names and lineages of the data that it has set aside.
-    pub copies: Vec<(String, Lineage)>,
 }
 
 /// Summary of the log and the state of a member that belongs to a cluster.
@@ -106,6 +104,8 @@ pub enum Event {
     BindAnswered(String, Result<JoinResponse, String>),
     /// The leader has answered [`Effect::AskForAdmission`], or failed to.
     AdmissionAnswered(Result<Admission, String>),
+    /// [`Effect::ReadCopies`] has found these.
+    CopiesRead(Vec<SetAsideCopy>),
     /// A member with this cluster id has called from this URL.
     Called(u64, String),
     /// This member has listened for so long that running members which miss it should have called.
@@ -140,7 +140,7 @@ pub enum Effect {
     FoundByMajority(Identity, Members),
     /// Store an empty state, and then the identity.
     Join(Identity),
-    /// Delete this one of [`Stored::copies`].
+    /// Delete the [`SetAsideCopy`] with this name.
     DeleteCopy(String),
     /// Make everything but the contacts and the assigned id a copy with this lineage, before the
     /// next start reads anything.
@@ -151,6 +151,8 @@ pub enum Effect {
     Force(Identity, Forks),
     /// Start raft, suspended if [`Lifecycle::doubt`] says so.
     Run,
+    /// Read the data that are set aside. Their logs may be long or damaged, so no usual start does.
+    ReadCopies,
     /// Ask each of these founders to decline the record.
     AskToDecline(FoundingRecord, BTreeSet<(u64, String)>),
     /// Ask the member at this URL to bind this incarnation to this member's id.

@@ -138,7 +138,7 @@ impl Lineage {
         self.disputes(other).next().is_none()
     }
 
-    /// Returns whether the log of this lineage surely continues that of an earlier one. Lineages of
+    /// Returns whether this lineage surely has the founding and the force of an earlier one. Lineages of
     /// unrelated clusters may fit too, but have no incarnation in common. A file that was cut short
     /// lacks the fork, which is its last entry.
     pub(super) fn continues(&self, earlier: &Self) -> bool {

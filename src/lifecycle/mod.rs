@@ -31,9 +31,9 @@
 //! 6. An identity whose data are lost never takes part again.
 //! 7. A member is replaced only while a sound quorum runs without it, no other member is joining,
 //!    and the applicant is the process at its URL.
-//! 8. Data are set aside only once a quorum has all their committed entries, and deleted only once
-//!    further data of the same cluster are set aside. Damaged data of unknown lineage are set aside
-//!    too, but never deleted.
+//! 8. Data are set aside only once a quorum has all their committed entries, unless damage hides
+//!    that. They are deleted only once further data are set aside, and the cluster has provably
+//!    committed their whole log.
 //! 9. Members found a cluster only if all listed ones are there, and none knows of a cluster.
 
 mod admission;
@@ -61,7 +61,7 @@ use crate::{
 
 pub use admission::{ASSIGNED_IDS, AdmissionStep, Admissions, Evidence};
 pub use forcing::forced_members;
-pub use healing::{Applicant, Damage};
+pub use healing::{Applicant, Damage, SetAsideCopy};
 pub use interface::{Effect, Event, Mark, Options, Plan, Replicated, Stored};
 pub use lineage::{Forks, Lineage};
 pub use survey::{Report, Survey, Unanswered};
@@ -104,21 +104,22 @@ pub struct Lifecycle {
     refusals: PeerStates,
     /// Whether the last survey has found a member of any cluster.
     sees_cluster: bool,
-    copies: Vec<(String, Lineage)>,
+    /// Data that are set aside; `None` until this member is about to add to them.
+    copies: Option<Vec<SetAsideCopy>>,
     /// Random number by which a leader recognizes this process at its URL.
     ticket: u64,
     /// Whether the data are an older copy, or those of a removed member that is to come back.
     is_outdated: bool,
     /// Whether this member has had a leader in this start.
     has_served: bool,
-    /// Lineage of the leader that this member has last asked for admission in this start.
-    asked: Option<Lineage>,
+    /// Report of the leader that this member has last asked for admission in this start.
+    asked: Option<Report>,
 }
 
 impl Lifecycle {
     /// Continues from the content of the disk.
     pub fn new(mut options: Options, stored: Stored, replicated: Option<Replicated>) -> Self {
-        let Stored { agreement, lineage, contacts, marks, copies } = stored;
+        let Stored { agreement, lineage, contacts, marks } = stored;
         // Contacts and damage are both proof that a cluster exists.
         let knows_cluster = |it: &Applicant| it.damage.is_some() || !contacts.is_empty();
         if options.applicant.as_ref().is_some_and(knows_cluster) {
@@ -143,7 +144,7 @@ impl Lifecycle {
             notice: None,
             refusals: PeerStates::default(),
             sees_cluster: false,
-            copies,
+            copies: None,
             ticket: options.seed.max(1),
             is_outdated: false,
             has_served: false,
@@ -171,6 +172,7 @@ impl Lifecycle {
             Event::Declined(record, declined) => self.leave_record(&record, &declined, effects),
             Event::BindAnswered(url, answer) => self.finish_joining(&url, answer, effects),
             Event::AdmissionAnswered(answer) => self.take_admission(answer, effects),
+            Event::CopiesRead(copies) => self.copies = Some(copies),
             Event::Called(cluster_id, url) => {
                 let is_of_interest = self.cluster_id() == Some(cluster_id) || self.heals();
                 if is_of_interest && self.callers.len() < MAX_CONTACTS {

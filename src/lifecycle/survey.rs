@@ -26,7 +26,7 @@ pub struct Report {
     pub(super) list: Option<FoundingRecord>,
     pub(super) lineage: Lineage,
     /// Empty, and so fitting any other, if its version reports none.
-    term_history: TermHistory,
+    pub(super) term_history: TermHistory,
 }
 
 impl Report {

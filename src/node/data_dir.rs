@@ -145,7 +145,7 @@ impl DataDir {
 
     /// Returns the path of the first watermark file. The others lie beside it.
     pub fn watermark(&self) -> PathBuf {
-        self.root.join("watermark")
+        self.root.join(own_files::WATERMARK)
     }
 
     /// Returns the directory of the databases.

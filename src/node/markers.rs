@@ -24,6 +24,8 @@ impl Marker {
     pub const LINEAGE: Self = Self("lineage");
     /// The same for data that are set aside, whose own file may be missing or damaged.
     pub const COPY_LINEAGE: Self = Self("replaced-lineage");
+    /// Exists in such data once their deletion has begun, which destroys the proof that allows it.
+    pub const COPY_DELETING: Self = Self("replaced-deleting");
     /// Ids and URLs of members that the state does not list.
     pub const CONTACTS: Self = Self("contacts");
     /// Peer URLs beside the listed ones; see [`KnownUrls`](crate::transport::KnownUrls).

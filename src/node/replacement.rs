@@ -21,7 +21,13 @@ use super::{
     markers::Marker,
     member_dir::{lock_database, step::Step},
 };
-use crate::{config::Config, error::Fatal, lifecycle::Lineage, storage::own_files};
+use crate::{
+    config::Config,
+    error::Fatal,
+    lifecycle::{Lineage, SetAsideCopy},
+    raftlog::{Recovered, TermHistory, Watermark},
+    storage::{own_files, rocks::probe},
+};
 
 /// Beginning of the name of a copy.
 const COPY_PREFIX: &str = "replaced-";
@@ -132,26 +138,54 @@ fn name_of(path: &Path) -> String {
     path.file_name().unwrap_or_default().to_string_lossy().into_owned()
 }
 
-/// Returns the names and lineages of the copies. A copy that somebody has renamed is theirs.
-pub(super) fn copies(dir: &Path) -> Vec<(String, Lineage)> {
-    let is_own = |name: &str| {
+/// Reads the copies, and completes interrupted deletions. A copy that somebody has renamed is theirs.
+pub(super) fn read_copies(dir: &Path) -> Result<Vec<SetAsideCopy>, Fatal> {
+    let is_own = |name: &String| {
         let rest = name.strip_prefix(COPY_PREFIX).unwrap_or_default();
         rest.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'-')
     };
-    let describe = |path: PathBuf| {
-        (name_of(&path), Marker::COPY_LINEAGE.parse(&path, Lineage::parse).unwrap_or_default())
-    };
-    copy_dirs(dir).map(describe).filter(|(name, _)| is_own(name)).collect()
+    let mut copies = Vec::new();
+    for name in copy_dirs(dir).map(|path| name_of(&path)).filter(is_own) {
+        let copy = dir.join(&name);
+        if Marker::COPY_DELETING.path(&copy).exists() {
+            delete_copy(dir, &name)?;
+        } else {
+            let lineage = Marker::COPY_LINEAGE.parse(&copy, Lineage::parse).unwrap_or_default();
+            copies.push(SetAsideCopy { name, lineage, term_history: read_term_history(&copy) });
+        }
+    }
+    Ok(copies)
+}
+
+/// Returns the history of a copy's log up to its last entry, unless that log is lost or damaged.
+fn read_term_history(copy: &Path) -> Option<TermHistory> {
+    let log = Recovered::read(&probe::raft_database(&copy.join(own_files::RAFT))?).ok()?;
+    // A start creates a blank log in place of a lost one, and RocksDB drops a damaged tail silently.
+    log.identity?;
+    Watermark::check(&copy.join(own_files::WATERMARK), &log).ok()?;
+    let mut history = log.term_history;
+    history.commit_to(log.last.index);
+    Some(history)
 }
 
 /// Deletes a copy. Files that other people have put into it stay.
 pub(super) fn delete_copy(dir: &Path, name: &str) -> Result<(), Fatal> {
-    let copy = dir.join(name);
+    deletion_steps(dir.join(name))?.iter().try_for_each(Step::run)
+}
+
+fn deletion_steps(copy: PathBuf) -> Result<Vec<Step>, Fatal> {
+    // Somebody may have moved it away since it was read.
+    if !copy.exists() {
+        return Ok(Vec::new());
+    }
     let mut files = own_files::lasting(&copy).map_err(|cause| unreadable(&copy, &cause))?;
-    // The lineage goes last, so that an interrupted deletion is repeated.
-    files.extend([Marker::SUPERSEDED.path(&copy), Marker::COPY_LINEAGE.path(&copy)]);
-    let mut steps = files.into_iter().map(Step::Delete).chain([Step::DeleteIfEmpty(copy)]);
-    steps.try_for_each(|step| step.run())
+    // The markers go last, so that an interrupted deletion is repeated.
+    let markers = [Marker::SUPERSEDED, Marker::COPY_LINEAGE, Marker::COPY_DELETING];
+    files.extend(markers.map(|marker| marker.path(&copy)));
+    let mut steps = vec![Step::CreateFile(Marker::COPY_DELETING.path(&copy))];
+    steps.extend(files.into_iter().map(Step::Delete));
+    steps.push(Step::DeleteIfEmpty(copy));
+    Ok(steps)
 }
 
 /// Returns the directory of the databases that this start opens. A member with damaged data gets
@@ -184,7 +218,14 @@ fn unreadable(dir: &Path, cause: &std::io::Error) -> Fatal {
 
 #[cfg(test)]
 mod tests {
+    use raft::eraftpb::Entry;
+
     use super::*;
+    use crate::{
+        proto::{Identity, LogPosition},
+        raftlog::{self, LogWriter, Persist},
+        storage::rocks::{Budget, Kind, RocksEngine},
+    };
 
     const OWN: [&str; 5] = ["raft/CURRENT", "state-7/CURRENT", "lineage", "removed", "watermark"];
     const STAYING: [&str; 3] = ["contacts", "notes.txt", "state-2024/backup.db"];
@@ -207,7 +248,9 @@ mod tests {
             let dir = dir.path();
             steps_left(dir).unwrap()[..done].iter().for_each(|step| step.run().unwrap());
             assert_eq!(finish_setting_aside(dir), Ok(None));
-            assert_eq!(copies(dir), [("replaced-3".to_owned(), Lineage::parse("3=a").unwrap())]);
+            let lineage = Lineage::parse("3=a").unwrap();
+            let copy = SetAsideCopy { name: "replaced-3".to_owned(), lineage, term_history: None };
+            assert_eq!(read_copies(dir), Ok(vec![copy]));
             for file in OWN {
                 assert_eq!(fs::read_to_string(dir.join("replaced-3").join(file)).unwrap(), file);
                 assert!(!dir.join(file).exists(), "{file}");
@@ -224,6 +267,45 @@ mod tests {
         fs::write(dir.join("replaced-3/notes.txt"), "").unwrap();
         delete_copy(dir, "replaced-3").unwrap();
         assert_eq!(fs::read_dir(dir.join("replaced-3")).unwrap().count(), 1);
-        assert_eq!(copies(dir), []);
+        assert_eq!(read_copies(dir), Ok(Vec::new()));
+    }
+
+    #[test]
+    fn a_deletion_is_completed_after_a_crash_at_any_step() {
+        let steps = |dir: &Path| {
+            finish_setting_aside(dir).unwrap();
+            deletion_steps(dir.join("replaced-3")).unwrap()
+        };
+        for done in 1..=steps(member().path()).len() {
+            let dir = member();
+            let dir = dir.path();
+            steps(dir)[..done].iter().for_each(|step| step.run().unwrap());
+            assert_eq!(read_copies(dir), Ok(Vec::new()));
+            assert!(OWN.iter().all(|file| !dir.join("replaced-3").join(file).exists()));
+            assert_eq!(delete_copy(dir, "replaced-3"), Ok(()));
+        }
+    }
+
+    #[test]
+    fn a_log_counts_to_its_last_entry_unless_that_is_lost() {
+        let copy = tempfile::tempdir().unwrap();
+        let copy = copy.path();
+        let log_dir = copy.join(own_files::RAFT);
+        assert!(read_term_history(copy).is_none() && !log_dir.exists());
+        let engine = RocksEngine::open(&log_dir, Kind::Raft, &Budget::default()).unwrap();
+        assert_eq!(read_term_history(copy), None, "a blank log");
+
+        let identity = Identity { cluster_id: 1, member_id: 3, incarnation: 7 };
+        raftlog::found(&engine, &identity, "state-1").unwrap();
+        let founded = Recovered::read(&engine).unwrap();
+        let entries = vec![Entry { index: 2, term: 1, ..Entry::default() }];
+        let persist = Persist { entries, sync: true, ..Persist::default() };
+        LogWriter::new(engine, &founded).write(&[persist]).unwrap();
+        assert_eq!(read_term_history(copy).unwrap().commit().index, 2);
+
+        let mut watermark = Watermark::open(copy.join(own_files::WATERMARK), &founded).unwrap();
+        watermark.synced(LogPosition { index: 3, term: 1 }).unwrap();
+        drop(watermark);
+        assert_eq!(read_term_history(copy), None);
     }
 }

@@ -13,6 +13,9 @@ use super::{RAFT_FAMILIES, STATE_FAMILIES, rocks::probe};
 /// Directory of the raft database.
 pub const RAFT: &str = "raft";
 
+/// Name of the first watermark file of the raft database.
+pub const WATERMARK: &str = "watermark";
+
 /// Directory of the snapshots.
 pub const SNAP: &str = "snap";
 
@@ -27,7 +30,7 @@ const FILES: [&str; 13] = [
     "reached-urls",
     "reached-urls.next",
     "removed",
-    "watermark",
+    WATERMARK,
     "watermark-log",
     "watermark-log.next",
     "watermark.next",

@@ -218,7 +218,21 @@ impl RocksEngine {
         let db = DB::open_cf_descriptors(&database_options(kind, budget), dir, families);
         logs.leave(db.is_ok());
         let db = db.map_err(|cause| fatal("open", dir, cause.as_ref()))?;
-        let engine = Self(Arc::new(Inner {
+        let engine = Self::new(db, dir, kind, budget, floor);
+        for &family in kind.families() {
+            let options = late_options(family);
+            if !options.is_empty() {
+                let set = engine.0.db.set_options_cf(engine.handle(family), options);
+                set.map_err(|cause| engine.fatal("open", &cause))?;
+            }
+        }
+        engine.suit_merges()?;
+        engine.fit_cache();
+        Ok(engine)
+    }
+
+    fn new(db: DB, dir: &Path, kind: Kind, budget: &Budget, floor: Floor) -> Self {
+        Self(Arc::new(Inner {
             db,
             kind,
             dir: dir.to_path_buf(),
@@ -232,17 +246,7 @@ impl RocksEngine {
             lookups: LookupPool::default(),
             room: Room::default(),
             failed: OnceLock::new(),
-        }));
-        for &family in kind.families() {
-            let options = late_options(family);
-            if !options.is_empty() {
-                let set = engine.0.db.set_options_cf(engine.handle(family), options);
-                set.map_err(|cause| engine.fatal("open", &cause))?;
-            }
-        }
-        engine.suit_merges()?;
-        engine.fit_cache();
-        Ok(engine)
+        }))
     }
 
     /// Creates a checkpoint in `dir`, which must not exist. The checkpoint is a database of its

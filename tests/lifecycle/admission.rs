@@ -132,10 +132,8 @@ impl World {
                 .any(|(removed, log)| Some(*removed) == id && data.is_prefix_of(log))
         };
         match effect {
-            // Damaged data show no term history, so nobody can tell whether the copies lack their writes.
-            // The same holds for data that are set aside. The manual lists both.
+            // Damaged data are compared only before their deletion.
             Effect::SetAside(_) if disk.damaged.is_some() && self.has_copy_gone_on => {}
-            Effect::DeleteCopy(_) if self.has_copy_gone_on => {}
             Effect::SetAside(lineage) if *lineage != Lineage::default() => {
                 assert!(
                     own.is_some_and(is_retired),
@@ -143,7 +141,7 @@ impl World {
                 );
             }
             Effect::DeleteCopy(name) => {
-                assert!(is_retired(&disk.copies[name]), "rule 8: {at} deletes the only copy");
+                assert!(is_retired(&disk.copies[name].data), "rule 8: {at} deletes the only copy");
             }
             Effect::FoundByMajority(..) if self.heals() => {
                 let founders = || self.founders.members.iter().map(|it| machine_at(&it.peer_url));

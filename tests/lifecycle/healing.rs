@@ -45,6 +45,22 @@ fn every_kind_of_loss_heals_and_leaves_one_copy_at_most() {
 }
 
 #[test]
+fn three_copies_with_damaged_logs_stay_and_stop_the_next_healing() {
+    let mut world = grown(healing((3, 3, true)));
+    for heals in [true, true, true, false] {
+        assert!(world.act(Action::Damage, 1));
+        world.heal();
+        assert_eq!(world.is_whole(), heals);
+    }
+    assert_eq!(world.machines[1].disk.copies.len(), 3);
+    assert!(world.process_mut(1).warning.contains("has set 3 copies aside"));
+    world.machines[1].disk.copies.pop_first();
+    world.start(1);
+    world.heal();
+    assert!(world.is_whole());
+}
+
+#[test]
 fn two_wiped_members_of_five_take_turns() {
     for mut world in whole_clusters().filter(|world| world.machines.len() == 5) {
         world.act(Action::Wipe, 0);

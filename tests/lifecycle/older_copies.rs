@@ -88,6 +88,20 @@ fn a_minority_with_the_original_log_keeps_it_and_blocks_nobody() {
 }
 
 #[test]
+fn data_that_are_set_aside_stay_if_the_copies_lack_their_writes() {
+    let mut world = parted(grown(healing::healing((3, 3, true))), &[0, 1]);
+    let original = world.data_mut(2).clone();
+    for kept in [1, 2, 2] {
+        assert!(world.act(Action::Damage, 2));
+        world.heal();
+        assert!(world.is_whole());
+        let copies = &world.machines[2].disk.copies;
+        assert!(copies.values().any(|copy| original.is_prefix_of(&copy.data.log)), "rule 8");
+        assert_eq!(copies.len(), kept);
+    }
+}
+
+#[test]
 fn a_witness_stops_copies_only_until_they_serve() {
     for have_served in [false, true] {
         let mut world = grown(empty((3, 3, false)));

@@ -10,8 +10,8 @@ use std::{
 use metastore::{
     config::ClusterEntry,
     lifecycle::{
-        Admissions, Damage, Effect, Event, Lifecycle, Options, Plan, Replicated, Report, Stored,
-        Survey, Unanswered, forced_members,
+        Admissions, Damage, Effect, Event, Lifecycle, Options, Plan, Replicated, Report,
+        SetAsideCopy, Stored, Survey, Unanswered, forced_members,
     },
     machine,
     proto::{Alarms, Identity, LogPosition, Member, Members},
@@ -135,6 +135,14 @@ impl Data {
     }
 }
 
+/// Data that are set aside.
+#[derive(Debug, Clone)]
+pub struct SetAside {
+    pub data: Data,
+    /// As much as a process can read of them.
+    pub readable: SetAsideCopy,
+}
+
 #[derive(Debug, Clone, Default)]
 pub struct Disk {
     pub stored: Stored,
@@ -142,7 +150,7 @@ pub struct Disk {
     /// Data that no process can open.
     pub damaged: Option<Data>,
     /// Data that are set aside, by their names.
-    pub copies: BTreeMap<String, Data>,
+    pub copies: BTreeMap<String, SetAside>,
     pub assigned_id: Option<u64>,
 }
 
@@ -437,6 +445,10 @@ impl World {
             }
             Effect::Warn(text) => self.process_mut(at).warning = text,
             Effect::Learn(_) | Effect::Wait(_) => {}
+            Effect::ReadCopies => {
+                let copies = self.machines[at].disk.copies.values();
+                self.deliver(at, Event::CopiesRead(copies.map(|it| it.readable.clone()).collect()));
+            }
             Effect::AskForAdmission(host, application) => {
                 let ticket_at_url = self.lifecycle(at).hello().ticket;
                 let answer = self.admit(machine_at(&host), &application, ticket_at_url);
@@ -511,15 +523,15 @@ impl World {
             Effect::FoundByMajority(identity, founders) => {
                 *data = Some(Data::new(identity, Some(founders)));
             }
-            Effect::DeleteCopy(name) => {
-                stored.copies.retain(|(kept, _)| *kept != name);
-                copies.remove(&name);
-            }
+            Effect::DeleteCopy(name) => drop(copies.remove(&name)),
             Effect::SetAside(lineage) => {
-                copies.insert(serial.to_string(), data.take().or(damaged.take()).expect("data"));
-                let Stored { contacts, mut copies, .. } = std::mem::take(stored);
-                copies.push((serial.to_string(), lineage));
-                *stored = Stored { contacts, copies, ..Stored::default() };
+                // Damage hits the state on machines with an even number, and the log on the others.
+                let has_log = data.is_some() || at.is_multiple_of(2);
+                let data = data.take().or(damaged.take()).expect("data");
+                let term_history = has_log.then(|| data.term_history());
+                let readable = SetAsideCopy { name: serial.to_string(), lineage, term_history };
+                copies.insert(serial.to_string(), SetAside { data, readable });
+                *stored = Stored { contacts: stored.contacts.clone(), ..Stored::default() };
             }
             Effect::AssignId(id) => *assigned_id = Some(id),
             Effect::Join(identity) => *data = Some(Data::new(identity, None)),

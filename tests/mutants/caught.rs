@@ -217,7 +217,7 @@ impl Check {
             | Mutant::RefuseForceBesideRival
             | Mutant::AbandonForce
             | Mutant::DisownBinding => Self::Lifecycle,
-            Mutant::IgnoreOtherHistory => Self::OlderCopies,
+            Mutant::IgnoreOtherHistory | Mutant::DeleteOnlyCopy => Self::OlderCopies,
             Mutant::IgnoreEtcd => Self::BesideEtcd,
             Mutant::NotifyWithoutQuorum => Self::OneWay,
             Mutant::KeepLostIdentity

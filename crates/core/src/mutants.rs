@@ -160,6 +160,8 @@ mutants! {
     ForgetTermHistory,
     /// A member that has lost its data comes back with its former id and incarnation, and so votes.
     KeepLostIdentity,
+    /// Data that are set aside are deleted although the cluster lacks entries of their log.
+    DeleteOnlyCopy,
     /// A member is replaced although it runs, because a second process has asked for that.
     DisplaceRunningMember,
     /// A member is replaced although the others have no quorum without it.

@@ -66,7 +66,6 @@ impl Disk {
     pub fn read(&mut self, recovered: Recovered) -> Result<Stored, Fatal> {
         let mut stored = Stored {
             agreement: self.read_agreement(&recovered)?,
-            copies: replacement::copies(&self.dir),
             lineage: self.read_lineage()?,
             contacts: Marker::CONTACTS.parse(&self.dir, parse_contacts)?,
             ..Stored::default()
@@ -91,7 +90,6 @@ impl Disk {
             agreement: self.read_agreement(recovered)?,
             lineage: self.read_lineage().unwrap_or_default(),
             contacts,
-            copies: replacement::copies(&self.dir),
             ..Stored::default()
         })
     }

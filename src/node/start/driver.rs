@@ -94,8 +94,8 @@ impl Driver {
         self.lock().1.take_opened()
     }
 
-    /// Passes an event to the lifecycle. Returns its effects; the caller carries out `Run`, `Learn`
-    /// and those that ask a peer.
+    /// Passes an event to the lifecycle. Returns its effects; the caller carries out `Run`, `Learn`,
+    /// `ReadCopies` and those that ask a peer.
     pub fn handle(&self, event: Event) -> Result<Vec<Effect>, Fatal> {
         Ok(self.decide(|lifecycle, effects| lifecycle.handle(event, effects))?.1)
     }

@@ -14,7 +14,7 @@ use crate::{
     config::is_https,
     error::Fatal,
     lifecycle::{Effect, Event, Lifecycle, Report, Survey, Unanswered},
-    node::{Parts, handle::Running},
+    node::{Parts, handle::Running, replacement},
     proto::{FoundingHello, FoundingRecord, JoinRequest},
     transport::CallError,
 };
@@ -112,6 +112,13 @@ impl Surveyor {
                 if let Some(running) = running.filter(|it| it.role.borrow().leader_id == 0) {
                     running.directory.learn_from_peer(members);
                 }
+            }
+            Effect::ReadCopies => {
+                let dir = self.parts.config.node_dir();
+                let read =
+                    tokio::task::spawn_blocking(move || replacement::read_copies(&dir)).await;
+                let copies = read.map_err(|cause| Fatal::storage("read the copies", cause))??;
+                return Ok(Some(Event::CopiesRead(copies)));
             }
             Effect::AskToDecline(record, founders) => {
                 let declined = self.ask_to_decline(&record, founders).await;

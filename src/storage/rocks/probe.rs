@@ -5,11 +5,11 @@ use std::path::Path;
 use prost::Message as _;
 use rocksdb::{DB, InfoLogger, LogLevel, Options};
 
-use super::{directory::fatal, log_files};
+use super::{Budget, Kind, RocksEngine, directory::fatal, log_files};
 use crate::{
     error::Fatal,
     proto::Identity,
-    storage::{Family, keys},
+    storage::{Family, Floor, keys},
 };
 
 /// Returns the names of a database's column families. Reads only the manifest.
@@ -23,14 +23,25 @@ pub fn family_names(dir: &Path) -> Result<Vec<String>, Fatal> {
 
 /// Returns the id of the member whose raft database this is, if it has one and can be read.
 pub fn member_id(dir: &Path) -> Option<u64> {
+    // The entries of the log are in another family, so the replay keeps none of them in memory.
+    let db = open_read_only(dir, &[Family::State])?;
+    let identity = db.get_cf(db.cf_handle(Family::State.name())?, keys::IDENTITY).ok()??;
+    Some(Identity::decode(identity.as_slice()).ok()?.member_id)
+}
+
+/// Opens a raft database, if it can be read. Every write to it fails.
+pub fn raft_database(dir: &Path) -> Option<RocksEngine> {
+    let db = open_read_only(dir, Kind::Raft.families())?;
+    Some(RocksEngine::new(db, dir, Kind::Raft, &Budget::default(), Floor::default()))
+}
+
+fn open_read_only(dir: &Path, families: &[Family]) -> Option<DB> {
     // The `rocksdb` crate creates a missing directory, also to read it.
     if !dir.is_dir() || !log_files::are_readable(dir) {
         return None;
     }
     let mut options = Options::default();
     options.set_info_logger(InfoLogger::new_callback_logger(LogLevel::Fatal, |_, _| {}));
-    // The entries of the log are in another family, so the replay keeps none of them in memory.
-    let db = DB::open_cf_for_read_only(&options, dir, [Family::State.name()], false).ok()?;
-    let identity = db.get_cf(db.cf_handle(Family::State.name())?, keys::IDENTITY).ok()??;
-    Some(Identity::decode(identity.as_slice()).ok()?.member_id)
+    let names = families.iter().map(|family| family.name());
+    DB::open_cf_for_read_only(&options, dir, names, false).ok()
 }

@@ -1,6 +1,6 @@
 //! Members with `--auto-replace`, which come back by themselves, and the preferred leader.
 
-use std::{fs, path::PathBuf};
+use std::{fs, path::PathBuf, slice};
 
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -56,6 +56,14 @@ fn copies(node: &Node) -> Vec<PathBuf> {
     paths.filter(|path| path.to_string_lossy().contains("/replaced-")).collect()
 }
 
+/// Raises the CORRUPT alarm for a node, and waits until it has healed. Returns its new id.
+async fn heal_by_alarm(cluster: &Cluster, node: u64) -> u64 {
+    let id = id_of(cluster, node).await;
+    let alarm = json!({ "action": "ACTIVATE", "memberID": id.to_string(), "alarm": "CORRUPT" });
+    cluster.http(1).expect(200, Method::POST, "/v3/maintenance/alarm", &alarm.to_string()).await;
+    healed(cluster, node, id).await
+}
+
 #[tokio::test]
 async fn a_wiped_member_comes_back_in_the_same_process_and_keeps_its_new_id() {
     let mut cluster = start(3, &[]).await;
@@ -70,7 +78,7 @@ async fn a_wiped_member_comes_back_in_the_same_process_and_keeps_its_new_id() {
 }
 
 #[tokio::test]
-async fn outdated_damaged_and_corrupt_data_are_set_aside_and_only_the_newest_stay() {
+async fn outdated_damaged_and_corrupt_data_are_set_aside_and_the_dispensable_deleted() {
     let mut cluster = start(3, &[]).await;
     let data = cluster.node(3).data();
     let backup = cluster.dir().join("backup");
@@ -94,13 +102,44 @@ async fn outdated_damaged_and_corrupt_data_are_set_aside_and_only_the_newest_sta
     let third = healed(&cluster, 3, second).await;
     let copy = data.join(format!("replaced-{second:x}"));
     assert_eq!(fs::read(copy.join("raft/CURRENT")).expect("the evidence"), b"damaged");
-    assert_eq!(copies(cluster.node(3)), [copy]);
+    assert_eq!(copies(cluster.node(3)), slice::from_ref(&copy));
 
-    let alarm = json!({ "action": "ACTIVATE", "memberID": third.to_string(), "alarm": "CORRUPT" });
-    cluster.http(1).expect(200, Method::POST, "/v3/maintenance/alarm", &alarm.to_string()).await;
-    healed(&cluster, 3, third).await;
-    assert_eq!(copies(cluster.node(3)), [data.join(format!("replaced-{third:x}"))]);
+    heal_by_alarm(&cluster, 3).await;
+    assert!(data.join(format!("replaced-{third:x}/raft")).exists());
+    assert!(copy.join("raft").exists(), "nobody can tell which writes it holds");
     assert!(data.join("notes.txt").exists() && !data.join("applying").exists());
+}
+
+#[tokio::test]
+async fn data_that_are_set_aside_stay_if_older_copies_have_lost_their_writes() {
+    let mut cluster = start(3, &[]).await;
+    let backup = |cluster: &Cluster, node: u64| cluster.dir().join(format!("backup-{node}"));
+    cluster.assert_same_state().await;
+    for node in 1..=3 {
+        cluster.node_mut(node).kill();
+        copy_dir(&cluster.node(node).data(), &backup(&cluster, node));
+    }
+    cluster.start_all().await;
+    cluster.http(3).put("later", "1").await;
+    cluster.assert_same_state().await;
+    (1..=3).for_each(|node| cluster.node_mut(node).kill());
+    for node in 1..=2 {
+        cluster.node_mut(node).wipe();
+        copy_dir(&backup(&cluster, node), &cluster.node(node).data());
+        cluster.node_mut(node).spawn();
+    }
+    let data = cluster.node(3).data();
+    fs::write(data.join("state-1/CURRENT"), "damaged").expect("write");
+    cluster.node_mut(3).spawn();
+    healed(&cluster, 3, 3).await;
+    assert_eq!(cluster.http(3).get("later").await, None);
+
+    for _ in 0..2 {
+        heal_by_alarm(&cluster, 3).await;
+        assert!(data.join("replaced-3/raft").exists(), "the only copy of a write is gone");
+        assert_eq!(copies(cluster.node(3)).len(), 2);
+    }
+    cluster.node(3).wait_log("keeps replaced-3").await;
 }
 
 #[tokio::test]

@@ -19,6 +19,7 @@ use std::sync::Arc;
 use bytes::{BufMut as _, Bytes};
 use raft::eraftpb::Entry;
 
+use super::FOUNDING_POSITION;
 use crate::proto::LogPosition;
 
 /// Maximum number of terms that are stored or sent. A member that has been away for longer cannot be
@@ -125,6 +126,16 @@ impl TermHistory {
         is_complete && !self.diverges_from(leader)
     }
 
+    /// Returns whether this log has provably committed all that an earlier one of the same founding
+    /// has. One leader must have written the last of those entries into both. A forgotten term or
+    /// a missing nonce is no proof.
+    pub fn continues(&self, earlier: &Self) -> bool {
+        let end = earlier.commit.index;
+        let signed = earlier.start_at(end).filter(|start| start.nonce != 0);
+        let has_same_leader = signed.is_some() && signed == self.start_at(end);
+        self.commit.index >= end && (has_same_leader || end <= FOUNDING_POSITION.index)
+    }
+
     /// Encodes the commit, and the terms of the entries from the index `since` on.
     pub fn encode(&self, since: u64) -> Bytes {
         let first = self.started_by(since).saturating_sub(1);
@@ -160,9 +171,13 @@ impl TermHistory {
         self.starts.partition_point(|start| start.index <= index)
     }
 
-    /// Returns the term at an index, unless that is before the first known start.
+    /// Returns the start of the term at an index, unless that is before the first known start.
+    fn start_at(&self, index: u64) -> Option<&TermStart> {
+        self.starts[..self.started_by(index)].last()
+    }
+
     fn term_at(&self, index: u64) -> Option<u64> {
-        self.starts[..self.started_by(index)].last().map(|start| start.term)
+        self.start_at(index).map(|start| start.term)
     }
 
     /// Returns whether the log may have an entry at this position, now or later in its last term.

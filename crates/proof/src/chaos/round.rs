@@ -193,6 +193,13 @@ impl Run<'_> {
         if hit == Hit::Wipe {
             member.wipe()?;
         } else if hit == Hit::Damage {
+            // A member keeps copies with a damaged log, and waits for an operator once it has three.
+            for entry in std::fs::read_dir(member.data())? {
+                let entry = entry?;
+                if entry.file_name().to_string_lossy().starts_with("replaced-") {
+                    std::fs::remove_dir_all(entry.path())?;
+                }
+            }
             let mut dice = ChaCha8Rng::seed_from_u64(self.dice.number());
             let victims = [Victim::Manifest, Victim::Current, Victim::RaftWal];
             flip(&member.data(), self.dice.pick(&victims).unwrap_or(Victim::Current), &mut dice)?;

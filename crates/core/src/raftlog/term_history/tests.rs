@@ -79,6 +79,22 @@ fn a_history_that_contradicts_a_snapshot_is_not_installed_with_it() {
     assert_eq!(history(&[(2, 7, 5)], 6).up_to(position), TermHistory::default().up_to(position));
 }
 
+#[test]
+fn a_log_continues_another_only_with_proof() {
+    let earlier = history(&[(2, 7, 5)], 6);
+    let later = history(&[(2, 7, 5), (3, 8, 4)], 10);
+    assert!(earlier.continues(&earlier) && later.continues(&earlier));
+    assert!(later.continues(&history(&[], 1)) && later.continues(&TermHistory::default()));
+
+    assert!(!history(&[(2, 7, 5)], 5).continues(&earlier), "the last entry is not committed");
+    assert!(!history(&[(2, 7, 4), (3, 8, 5)], 10).continues(&earlier), "it is missing");
+    assert!(!history(&[(2, 9, 5)], 6).continues(&earlier), "another leader wrote it");
+    let recent = TermHistory::decode(&later.encode(10)).unwrap();
+    assert!(!recent.continues(&earlier), "its term is forgotten");
+    let unsigned = history(&[(2, 0, 5)], 6);
+    assert!(!unsigned.continues(&unsigned), "its leader is unknown");
+}
+
 /// Returns reigns with rising terms. Few nonces and lengths make two of them agree often.
 fn reigns() -> impl Strategy<Value = Vec<Reign>> {
     vec((1..3u64, 1..3u64, 1..3u64), 0..5).prop_map(|steps| {
