@@ -204,20 +204,11 @@ impl Acceptor {
     }
 
     /// Sets whether a listener with TLS also accepts connections without. When that ends, present
-    /// ones end too, after their requests in progress.
+    /// ones end too, after their requests in progress. Listeners from URLs keep their own schemes.
     pub fn set_plain(&self, is_accepted: bool) {
-        let has_changed = self
-            .0
+        self.0
             .plain
             .send_if_modified(|present| std::mem::replace(present, is_accepted) != is_accepted);
-        if has_changed && self.has_tls() {
-            let side = self.0.side.name();
-            info!(
-                self.0.logger,
-                "plain http on the {side} port: {}",
-                if is_accepted { "accepted beside https" } else { "no longer accepted" }
-            );
-        }
     }
 
     /// Does the handshake, if the client begins one. Returns `None` if the connection was refused,

@@ -73,9 +73,23 @@ impl Parts {
         machine::member(&members, self.config.id).map(|member| member.peer_url.clone())
     }
 
-    /// Accepts plain connections if the URL at which this member is reached is http.
+    /// Accepts plain connections if the URL at which this member is reached is http. Only the operator
+    /// can close a plain listener of `--listen-peer-urls`.
     fn accept_plain(&self, reached: &str) {
-        self.acceptor.set_plain(self.config.tls.peer.allow_plain || !is_https(reached));
+        let is_needed = self.config.tls.peer.allow_plain || !is_https(reached);
+        let has_changed = self.acceptor.accepts_plain() != is_needed;
+        self.acceptor.set_plain(is_needed);
+        let listeners = self.config.addresses.listeners_for(Purpose::Peers);
+        if listeners.is_empty() && has_changed && self.acceptor.has_tls() {
+            let state = if is_needed { "accepted beside https" } else { "no longer accepted" };
+            slog::info!(self.logger, "plain http on the peer port: {state}");
+        } else if !is_needed && listeners.iter().any(|it| it.security != Security::Tls) {
+            slog::warn!(
+                self.logger,
+                "members reach this one with TLS, but the peer port still accepts plain http from \
+                 everybody; restart this member with only https in --listen-peer-urls"
+            );
+        }
     }
 
     /// Follows the scheme of this member's URL in the list of members.

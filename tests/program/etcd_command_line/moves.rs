@@ -265,3 +265,15 @@ async fn a_copy_does_not_take_the_older_list_of_a_peer_for_a_move() {
     drop(lagging);
     assert_eq!(announced_to(&site, 2).await, [moved]);
 }
+
+#[tokio::test]
+async fn a_change_to_https_warns_of_the_plain_listener_that_stays() {
+    let site = Site::new();
+    let plain = site.peer_url(0);
+    let secure = plain.replace("http", "https");
+    let listeners = format!("--listen-peer-urls={plain},{secure}");
+    let _running = site.serve(0, &[&site.cluster(1), &listeners, "--peer-auto-tls"]).await;
+    list_at(&site, 0, &secure).await;
+    site.logged(0, "the peer port still accepts plain http").await;
+    assert!(!site.log(0).contains("no longer accepted"));
+}
