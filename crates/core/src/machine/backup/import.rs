@@ -32,6 +32,9 @@ use crate::{
 const BATCH_BYTES: usize = 2 << 20;
 const BATCH_RECORDS: usize = 2000;
 
+/// Position of a change that every compaction covers, and that is therefore not recorded.
+const BEFORE_ALL_REVISIONS: (u64, u32) = (0, 0);
+
 /// Handling of revisions that clients of the saved cluster have seen but the file does not have.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Revisions {
@@ -159,7 +162,7 @@ impl<E: Engine> Import<'_, E> {
 
     fn apply(&mut self, writes: &mut Writes<'_, E>, change: Change) -> Result<(), BackupError> {
         let Change { key, place, after } = change;
-        let before = writes.state(&key)?;
+        let mut before = writes.state(&key)?;
         if before.record().is_some() {
             self.imported.keys -= 1;
         }
@@ -167,6 +170,12 @@ impl<E: Engine> Import<'_, E> {
             && !is_attachable(writes, record.lease)?
         {
             self.imported.detached -= 1;
+        }
+        // etcd compacts in the background, so its members stop with different remains. Those must
+        // leave no trace, such as in the count of a key's changes, or the imported states differ.
+        if place.0 <= self.compacted && before.record().is_some() {
+            writes.bury(&key, before, BEFORE_ALL_REVISIONS);
+            before = KeyState::Unknown;
         }
         match after {
             Some(after) => {

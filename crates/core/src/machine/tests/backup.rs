@@ -331,6 +331,38 @@ fn a_scheduled_compaction_is_completed_by_the_import() {
 }
 
 #[test]
+fn an_import_gives_one_state_however_far_a_compaction_has_got() {
+    // Each record comes with whether the compaction at revision 7 keeps it.
+    let records = [
+        (false, (at(2, 0, ""), state("a", 2, 2, 1, 7))),
+        (false, (at(2, 1, ""), state("b", 2, 2, 1, 8))),
+        (false, (at(3, 0, ""), state("c", 3, 3, 1, 7))),
+        (false, (at(4, 0, "t"), state("c", 0, 0, 0, 0))),
+        (true, (at(5, 0, ""), state("a", 2, 5, 2, 7))),
+        (false, (at(6, 0, ""), state("c", 6, 6, 1, 7))),
+        (true, (at(7, 0, ""), state("b", 2, 7, 2, 0))),
+        (true, (at(7, 1, "t"), state("c", 0, 0, 0, 0))),
+        (true, (at(8, 0, ""), state("b", 2, 8, 3, 0))),
+    ];
+    let lease = Lease { id: 7, ttl: 60, remaining_ttl: 0 }.encode_to_vec();
+    let leases = [(7_i64.to_be_bytes().to_vec(), lease)];
+    let meta = [(b"scheduledCompactRev".to_vec(), at(7, 0, ""))];
+    let import_after = |visited: usize| {
+        let left =
+            records.iter().enumerate().filter(|(at, (is_kept, _))| *is_kept || *at >= visited);
+        let left: Vec<Pair> = left.map(|(_, (_, pair))| pair.clone()).collect();
+        let directory = TempDir::new().unwrap();
+        let file =
+            written(directory.path(), &[("key", &left), ("lease", &leases), ("meta", &meta)]);
+        let (machine, summary) = import_with(&file, Revisions::default()).unwrap();
+        (machine.view().hash().unwrap(), summary)
+    };
+    for visited in 0..records.len() {
+        assert_eq!(import_after(visited), import_after(records.len()), "after {visited} records");
+    }
+}
+
+#[test]
 fn keys_of_leases_that_do_not_exist_are_kept_without_them() {
     let directory = TempDir::new().unwrap();
     let records = [
