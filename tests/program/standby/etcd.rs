@@ -10,7 +10,9 @@ use std::{
 use etcd_client::{
     AlarmAction, AlarmType, Client, CompactionOptions, ConnectOptions, WatchOptions,
 };
+use metastore::{proto::mvccpb::KeyValue, storage::bolt::Writer};
 use metastore_harness::{built_binary, clean_command};
+use prost::Message as _;
 use reqwest::Method;
 use serde_json::Value;
 use tempfile::TempDir;
@@ -61,7 +63,7 @@ impl Etcd {
     fn restore(&self, file: &Path, data: &str) {
         let peer_url = self.node.peer_url();
         let mut command = Command::new(restoring_program());
-        command.args(["snapshot", "restore"]).arg(file);
+        command.args(["snapshot", "restore", "--skip-hash-check"]).arg(file);
         command.arg("--data-dir").arg(self.dir.path().join(data));
         command.args(["--initial-advertise-peer-urls", &peer_url]);
         command.args(["--initial-cluster", &format!("default={peer_url}")]);
@@ -317,4 +319,39 @@ async fn users_and_their_changes_are_copied() {
     source.user_change_password("ann", "third").await.expect("a new password");
     eventually("the new password", async || read("ann", "third").await).await;
     assert_eq!(read("ann", "second").await, None);
+}
+
+/// Writes a snapshot with one key, as two restores with `--bump-revision` leave it. The tools of etcd
+/// 3.4 lack that flag.
+fn write_bumped_snapshot(path: &Path) {
+    let place = |revision: u64| [&revision.to_be_bytes()[..], b"_", &[0; 8]].concat();
+    let key = "old".into();
+    let old =
+        KeyValue { key, create_revision: 2, mod_revision: 2, version: 1, ..Default::default() };
+    let mut file = Writer::create(path).expect("a file");
+    file.bucket(b"key").expect("a bucket");
+    for (revision, value) in [(2, old.encode_to_vec()), (500, Vec::new()), (1000, Vec::new())] {
+        file.put(&place(revision), &value).expect("a record");
+    }
+    file.bucket(b"meta").expect("a bucket");
+    file.put(b"scheduledCompactRev", &place(1000)).expect("a record");
+    file.finish().expect("a snapshot");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_hashes_are_equal_although_a_restore_has_bumped_the_revision() {
+    let Some((mut etcd, _)) = Etcd::start().await else { return };
+    etcd.node.kill();
+    let snapshot = etcd.dir.path().join("bumped.db");
+    write_bumped_snapshot(&snapshot);
+    etcd.restore(&snapshot, "bumped");
+    let mut source = etcd.run("bumped").await;
+    // Without any key, etcd hashes other records than usual.
+    source.delete("old", None).await.expect("a deletion");
+    let standby = start_standby(1, &etcd.url(), &[]).await;
+    until_equal_at(&standby, 1001).await;
+
+    let compacted = fill(&mut source, "compacted").await;
+    source.compact(compacted, None).await.expect("a compaction");
+    until_equal_at(&standby, fill(&mut source, "later").await).await;
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use super::{Cluster, Description, Kind, Link, Source, Standby, Trouble, Worked};
 use crate::{
     error::Fatal,
+    machine::read_bumped_revision,
     proto::{Comparison, Replication, problem::Task, replicate::Change},
 };
 
@@ -15,7 +16,7 @@ const CATCH_UP_TIME: Duration = Duration::from_secs(60);
 const FAILURE_PAUSE: Duration = Duration::from_secs(60);
 
 /// Number of times that the source is asked for one result.
-const MAX_TRIES: usize = 4;
+const MAX_TRIES: usize = 6;
 
 impl<S: Source, C: Cluster> Standby<S, C> {
     /// Compares the hashes after each copy, and then at intervals. Returns only if this member
@@ -53,22 +54,48 @@ impl<S: Source, C: Cluster> Standby<S, C> {
         }
         let mut has_differed = false;
         for _ in 0..MAX_TRIES {
+            let bumped = self.bumped_revision.get();
             self.comparisons.set(self.comparisons.get() + 1);
-            let result = self.compare_once(link).await;
+            let result = self.compare_once(link, bumped).await;
             self.comparisons.set(self.comparisons.get() - 1);
             let Some(comparison) = result? else { continue };
             // etcd's hash can include records that a running compaction has not removed yet. So a
             // difference counts only if it shows twice.
-            if comparison.is_equal || std::mem::replace(&mut has_differed, true) {
-                self.cluster.propose(source.cluster_id, Change::Comparison(comparison)).await?;
-                return Ok(comparison);
+            if !comparison.is_equal && !std::mem::replace(&mut has_differed, true) {
+                continue;
             }
+            if !comparison.is_equal && self.update_bumped_revision(link, source).await? != bumped {
+                has_differed = false;
+                continue;
+            }
+            self.cluster.propose(source.cluster_id, Change::Comparison(comparison)).await?;
+            return Ok(comparison);
         }
         Err("cannot compare the hashes: both sides were never at the same compaction".into())
     }
 
+    /// Looks for the record that a restore with `--bump-revision` has added to the hash of an etcd, and
+    /// returns its revision. Only a snapshot shows it.
+    async fn update_bumped_revision(
+        &self,
+        link: &S::Link,
+        source: &Description,
+    ) -> Worked<Option<u64>> {
+        let mut bumped = None;
+        if source.kind == Kind::Etcd {
+            let file = link.snapshot().await?;
+            bumped = self.cluster.run_blocking(move || Ok(read_bumped_revision(&file)?)).await?;
+        }
+        self.bumped_revision.set(bumped);
+        Ok(bumped)
+    }
+
     /// Returns `None` if the standby has compacted beyond the source's hash.
-    async fn compare_once(&self, link: &S::Link) -> Worked<Option<Comparison>> {
+    async fn compare_once(
+        &self,
+        link: &S::Link,
+        bumped: Option<u64>,
+    ) -> Worked<Option<Comparison>> {
         let theirs = link.checksum().await?;
         let revision = theirs.revision;
         if !self.cluster.wait(CATCH_UP_TIME, |_, own| own >= revision).await {
@@ -78,7 +105,7 @@ impl<S: Source, C: Cluster> Standby<S, C> {
         let view = self.cluster.view();
         let scratch = self.cluster.scratch_dir();
         let hash = move || {
-            let hashed = view.checksum(revision, &scratch)?.ok().transpose();
+            let hashed = view.checksum_with_bump(revision, bumped, &scratch)?.ok().transpose();
             hashed.map_err(|cause| Trouble::from(format!("cannot sort keys in a file: {cause}")))
         };
         let ours = self.cluster.run_blocking(hash).await?;

@@ -96,6 +96,9 @@ pub struct Standby<S, C> {
     /// Number of comparisons in progress. They need both sides at one compaction, so the standby
     /// follows no other meanwhile.
     comparisons: Cell<u32>,
+    /// Revision to which a restore has bumped the source, once different hashes have made this
+    /// member look for it.
+    bumped_revision: Cell<Option<u64>>,
     /// Whether the next poll copies the users even if they seem unchanged.
     doubts_users: Cell<bool>,
     /// Whether the users were copied since the last error of the upkeep. Until then no keys are, or
@@ -116,6 +119,7 @@ impl<S: Source, C: Cluster> Standby<S, C> {
             cluster,
             options,
             comparisons: Cell::new(0),
+            bumped_revision: Cell::new(None),
             doubts_users: Cell::new(false),
             has_users: Cell::new(false),
             reached_peer_urls: RefCell::default(),

@@ -17,6 +17,7 @@ use std::{fmt, io};
 use crate::{error::Fatal, storage::bolt};
 
 pub(super) use checksum::checksum;
+pub use checksum::read_bumped_revision;
 pub use contents::Contents;
 pub use delta::{Delta, read_users};
 pub use export::Exported;
