@@ -141,14 +141,29 @@ async fn a_watch_waits_for_a_paused_member_if_no_other_has_a_leader() {
     assert_eq!(watch.ends(0).0, "3 put k b\n");
 }
 
-#[tokio::test]
-async fn streams_wait_for_a_paused_member_if_their_revision_is_compacted() {
-    let mut cluster = Cluster::start(3).await;
+/// Returns a cluster whose export of `big/` exceeds all buffers, and so stalls while nobody reads it.
+async fn cluster_with_big_values() -> Cluster {
+    let cluster = Cluster::start(3).await;
     cluster.lead(3).await;
-    // The export exceeds all buffers, so it stalls while nobody reads its output.
     for number in 0..24 {
         cluster.http(3).put(&format!("big/{number}"), &"x".repeat(1_000_000)).await;
     }
+    cluster
+}
+
+#[tokio::test]
+async fn an_export_goes_on_at_its_revision_when_its_member_freezes() {
+    let mut cluster = cluster_with_big_values().await;
+    let mut export = Shell::of(&cluster, &[1, 2]).start("exec $M export big/");
+    export.read_until("{");
+    cluster.node_mut(1).pause();
+    cluster.http(3).put("big/later", "x").await;
+    assert_eq!(export.ends(0).0.matches("big/").count(), 24);
+}
+
+#[tokio::test]
+async fn streams_wait_for_a_paused_member_if_their_revision_is_compacted() {
+    let mut cluster = cluster_with_big_values().await;
     cluster.http(3).put("k", "a").await;
     let sh = Shell::of(&cluster, &[1, 2]);
     let mut watch = sh.start("exec $M watch k --rev 2 -n 2");
