@@ -245,7 +245,7 @@ impl Lifecycle {
             Some(lineage) => {
                 for copy in self.copies.iter().flatten() {
                     if self.asked.as_ref().is_some_and(|leader| copy.is_dispensable(leader)) {
-                        effects.push(Effect::DeleteCopy(copy.name.clone()));
+                        effects.push(Effect::DeleteCopy(copy.clone()));
                     } else {
                         effects.push(Effect::Warn(advice::copy_kept(&copy.name)));
                     }

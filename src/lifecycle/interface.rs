@@ -140,8 +140,8 @@ pub enum Effect {
     FoundByMajority(Identity, Members),
     /// Store an empty state, and then the identity.
     Join(Identity),
-    /// Delete the [`SetAsideCopy`] with this name.
-    DeleteCopy(String),
+    /// Delete this copy, if it is still as it was read.
+    DeleteCopy(SetAsideCopy),
     /// Make everything but the contacts and the assigned id a copy with this lineage, before the
     /// next start reads anything.
     SetAside(Lineage),

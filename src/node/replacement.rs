@@ -138,23 +138,33 @@ fn name_of(path: &Path) -> String {
     path.file_name().unwrap_or_default().to_string_lossy().into_owned()
 }
 
-/// Reads the copies, and completes interrupted deletions. A copy that somebody has renamed is theirs.
+/// Reads the copies, and completes interrupted deletions.
 pub(super) fn read_copies(dir: &Path) -> Result<Vec<SetAsideCopy>, Fatal> {
-    let is_own = |name: &String| {
-        let rest = name.strip_prefix(COPY_PREFIX).unwrap_or_default();
-        rest.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'-')
-    };
     let mut copies = Vec::new();
-    for name in copy_dirs(dir).map(|path| name_of(&path)).filter(is_own) {
-        let copy = dir.join(&name);
+    for copy in copy_dirs(dir).filter(|copy| is_own(copy)) {
         if Marker::COPY_DELETING.path(&copy).exists() {
-            delete_copy(dir, &name)?;
+            deletion_steps(copy)?.iter().try_for_each(Step::run)?;
         } else {
-            let lineage = Marker::COPY_LINEAGE.parse(&copy, Lineage::parse).unwrap_or_default();
-            copies.push(SetAsideCopy { name, lineage, term_history: read_term_history(&copy) });
+            copies.push(read_copy(&copy));
         }
     }
     Ok(copies)
+}
+
+/// Returns whether a copy lies where a member has put it. One that somebody has renamed, or replaced
+/// by a link, is theirs.
+fn is_own(copy: &Path) -> bool {
+    let name = name_of(copy);
+    let rest = name.strip_prefix(COPY_PREFIX).unwrap_or_default();
+    let (id, number) = rest.split_once('-').unwrap_or((rest, "1"));
+    let is_directory = copy.symlink_metadata().is_ok_and(|metadata| metadata.is_dir());
+    // A larger number is a date.
+    is_directory && u64::from_str_radix(id, 16).is_ok() && number.parse::<u8>().is_ok()
+}
+
+fn read_copy(copy: &Path) -> SetAsideCopy {
+    let lineage = Marker::COPY_LINEAGE.parse(copy, Lineage::parse).unwrap_or_default();
+    SetAsideCopy { name: name_of(copy), lineage, term_history: read_term_history(copy) }
 }
 
 /// Returns the history of a copy's log up to its last entry, unless that log is lost or damaged.
@@ -163,21 +173,28 @@ fn read_term_history(copy: &Path) -> Option<TermHistory> {
     // A start creates a blank log in place of a lost one, and RocksDB drops a damaged tail silently.
     log.identity?;
     Watermark::check(&copy.join(own_files::WATERMARK), &log).ok()?;
+    // The watermark may lag or be missing, so the state must not be ahead either.
+    let applied = probe::applied_index(&copy.join(log.live_state?));
+    if applied.is_some_and(|index| index > log.last.index) {
+        return None;
+    }
     let mut history = log.term_history;
     history.commit_to(log.last.index);
     Some(history)
 }
 
-/// Deletes a copy. Files that other people have put into it stay.
-pub(super) fn delete_copy(dir: &Path, name: &str) -> Result<(), Fatal> {
-    deletion_steps(dir.join(name))?.iter().try_for_each(Step::run)
+/// Deletes a copy, unless somebody uses it, or has changed it since it was read. Files that other
+/// people have put beside its databases stay.
+pub(super) fn delete_copy(dir: &Path, as_read: &SetAsideCopy) -> Result<(), Fatal> {
+    let copy = dir.join(&as_read.name);
+    let lock = lock_database(&copy);
+    if lock.is_ok() && is_own(&copy) && read_copy(&copy) == *as_read {
+        deletion_steps(copy)?.iter().try_for_each(Step::run)?;
+    }
+    Ok(())
 }
 
 fn deletion_steps(copy: PathBuf) -> Result<Vec<Step>, Fatal> {
-    // Somebody may have moved it away since it was read.
-    if !copy.exists() {
-        return Ok(Vec::new());
-    }
     let mut files = own_files::lasting(&copy).map_err(|cause| unreadable(&copy, &cause))?;
     // The markers go last, so that an interrupted deletion is repeated.
     let markers = [Marker::SUPERSEDED, Marker::COPY_LINEAGE, Marker::COPY_DELETING];
@@ -222,7 +239,8 @@ mod tests {
 
     use super::*;
     use crate::{
-        proto::{Identity, LogPosition},
+        machine,
+        proto::{Identity, LogPosition, Members},
         raftlog::{self, LogWriter, Persist},
         storage::rocks::{Budget, Kind, RocksEngine},
     };
@@ -265,9 +283,31 @@ mod tests {
         let dir = dir.path();
         finish_setting_aside(dir).unwrap();
         fs::write(dir.join("replaced-3/notes.txt"), "").unwrap();
-        delete_copy(dir, "replaced-3").unwrap();
+        delete_copy(dir, &read_copies(dir).unwrap()[0]).unwrap();
         assert_eq!(fs::read_dir(dir.join("replaced-3")).unwrap().count(), 1);
         assert_eq!(read_copies(dir), Ok(Vec::new()));
+    }
+
+    #[test]
+    fn a_copy_stays_if_somebody_has_changed_renamed_or_linked_it() {
+        let dir = member();
+        let dir = dir.path();
+        finish_setting_aside(dir).unwrap();
+        let own = dir.join("replaced-3");
+        let as_read = read_copy(&own);
+        let outdated =
+            SetAsideCopy { term_history: Some(TermHistory::default()), ..as_read.clone() };
+        delete_copy(dir, &outdated).unwrap();
+        for name in ["replaced-3-2026-12-31", "replaced-3-2026", "replaced-3-bad", "kept"] {
+            fs::rename(&own, dir.join(name)).unwrap();
+            delete_copy(dir, &as_read).unwrap();
+            std::os::unix::fs::symlink(name, &own).unwrap();
+            delete_copy(dir, &as_read).unwrap();
+            assert_eq!(read_copies(dir), Ok(Vec::new()), "{name}");
+            fs::remove_file(&own).unwrap();
+            fs::rename(dir.join(name), &own).unwrap();
+        }
+        assert!(OWN.iter().all(|file| own.join(file).exists()));
     }
 
     #[test]
@@ -282,7 +322,6 @@ mod tests {
             steps(dir)[..done].iter().for_each(|step| step.run().unwrap());
             assert_eq!(read_copies(dir), Ok(Vec::new()));
             assert!(OWN.iter().all(|file| !dir.join("replaced-3").join(file).exists()));
-            assert_eq!(delete_copy(dir, "replaced-3"), Ok(()));
         }
     }
 
@@ -301,7 +340,13 @@ mod tests {
         let entries = vec![Entry { index: 2, term: 1, ..Entry::default() }];
         let persist = Persist { entries, sync: true, ..Persist::default() };
         LogWriter::new(engine, &founded).write(&[persist]).unwrap();
-        assert_eq!(read_term_history(copy).unwrap().commit().index, 2);
+        let state =
+            RocksEngine::open(&copy.join("state-1"), Kind::State, &Budget::default()).unwrap();
+        for (index, end) in [(3, None), (2, Some(2))] {
+            machine::store_founders(&state, &Members::default(), LogPosition { index, term: 1 })
+                .unwrap();
+            assert_eq!(read_term_history(copy).map(|log| log.commit().index), end);
+        }
 
         let mut watermark = Watermark::open(copy.join(own_files::WATERMARK), &founded).unwrap();
         watermark.synced(LogPosition { index: 3, term: 1 }).unwrap();

@@ -140,8 +140,11 @@ impl World {
                     "rule 8: {at} gives up data that no quorum has"
                 );
             }
-            Effect::DeleteCopy(name) => {
-                assert!(is_retired(&disk.copies[name].data), "rule 8: {at} deletes the only copy");
+            Effect::DeleteCopy(copy) => {
+                assert!(
+                    is_retired(&disk.copies[&copy.name].data),
+                    "rule 8: {at} deletes the only copy"
+                );
             }
             Effect::FoundByMajority(..) if self.heals() => {
                 let founders = || self.founders.members.iter().map(|it| machine_at(&it.peer_url));

@@ -523,7 +523,7 @@ impl World {
             Effect::FoundByMajority(identity, founders) => {
                 *data = Some(Data::new(identity, Some(founders)));
             }
-            Effect::DeleteCopy(name) => drop(copies.remove(&name)),
+            Effect::DeleteCopy(copy) => drop(copies.remove(&copy.name)),
             Effect::SetAside(lineage) => {
                 // Damage hits the state on machines with an even number, and the log on the others.
                 let has_log = data.is_some() || at.is_multiple_of(2);

@@ -130,7 +130,7 @@ impl Disk {
             }
             Effect::Mark(mark) => return marker(*mark).write(&self.dir, ""),
             Effect::Unmark(mark) => return marker(*mark).delete(&self.dir),
-            Effect::DeleteCopy(name) => return replacement::delete_copy(&self.dir, name),
+            Effect::DeleteCopy(copy) => return replacement::delete_copy(&self.dir, copy),
             Effect::SetAside(lineage) => {
                 return replacement::begin_setting_aside(&self.dir, self.id, lineage);
             }

@@ -8,7 +8,7 @@ use rocksdb::{DB, InfoLogger, LogLevel, Options};
 use super::{Budget, Kind, RocksEngine, directory::fatal, log_files};
 use crate::{
     error::Fatal,
-    proto::Identity,
+    proto::{AppliedState, Identity},
     storage::{Family, Floor, keys},
 };
 
@@ -27,6 +27,13 @@ pub fn member_id(dir: &Path) -> Option<u64> {
     let db = open_read_only(dir, &[Family::State])?;
     let identity = db.get_cf(db.cf_handle(Family::State.name())?, keys::IDENTITY).ok()??;
     Some(Identity::decode(identity.as_slice()).ok()?.member_id)
+}
+
+/// Returns the index of the last entry in a state database, if that can be read.
+pub fn applied_index(dir: &Path) -> Option<u64> {
+    let db = open_read_only(dir, &[Family::Meta])?;
+    let applied = db.get_cf(db.cf_handle(Family::Meta.name())?, keys::APPLIED).ok()??;
+    Some(AppliedState::decode(applied.as_slice()).ok()?.index)
 }
 
 /// Opens a raft database, if it can be read. Every write to it fails.
