@@ -287,6 +287,11 @@ async fn a_difference_raises_an_alarm_and_forbids_the_promotion() {
     assert!(refused(&standby, &["promote"]).contains("differ"));
     let alarms = source.alarm(AlarmAction::Get, AlarmType::None, None).await.expect("the alarms");
     assert!(alarms.alarms().is_empty());
+
+    // A difference also counts if the standby cannot store a snapshot that might explain it.
+    fs::remove_dir(standby.node(1).data().join("snap")).expect("an empty directory");
+    standby.node(1).wait_log("cannot tell whether a restore explains the hash").await;
+    assert!(refused(&standby, &["promote"]).contains("differ"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -64,7 +64,7 @@ impl<S: Source, C: Cluster> Standby<S, C> {
             if !comparison.is_equal && !std::mem::replace(&mut has_differed, true) {
                 continue;
             }
-            if !comparison.is_equal && self.update_bumped_revision(link, source).await? != bumped {
+            if !comparison.is_equal && self.update_bumped_revision(link, source).await != bumped {
                 has_differed = false;
                 continue;
             }
@@ -75,19 +75,24 @@ impl<S: Source, C: Cluster> Standby<S, C> {
     }
 
     /// Looks for the record that a restore with `--bump-revision` has added to the hash of an etcd, and
-    /// returns its revision. Only a snapshot shows it.
-    async fn update_bumped_revision(
-        &self,
-        link: &S::Link,
-        source: &Description,
-    ) -> Worked<Option<u64>> {
-        let mut bumped = None;
-        if source.kind == Kind::Etcd {
+    /// returns its revision. Only a snapshot shows it. A failure changes nothing, so that it cannot
+    /// hide a real difference.
+    async fn update_bumped_revision(&self, link: &S::Link, source: &Description) -> Option<u64> {
+        let read = async {
+            if source.kind != Kind::Etcd {
+                return Ok(None);
+            }
             let file = link.snapshot().await?;
-            bumped = self.cluster.run_blocking(move || Ok(read_bumped_revision(&file)?)).await?;
+            self.cluster.run_blocking(move || Ok(read_bumped_revision(&file)?)).await
+        };
+        match read.await {
+            Ok(bumped) => self.bumped_revision.set(bumped),
+            Err(Trouble::Passing(why) | Trouble::Fatal(Fatal { what: why, .. })) => {
+                self.cluster
+                    .warn(&format!("cannot tell whether a restore explains the hash: {why}"));
+            }
         }
-        self.bumped_revision.set(bumped);
-        Ok(bumped)
+        self.bumped_revision.get()
     }
 
     /// Returns `None` if the standby has compacted beyond the source's hash.
