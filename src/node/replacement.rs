@@ -173,14 +173,14 @@ fn read_term_history(copy: &Path) -> Option<TermHistory> {
     // A start creates a blank log in place of a lost one, and RocksDB drops a damaged tail silently.
     log.identity?;
     Watermark::check(&copy.join(own_files::WATERMARK), &log).ok()?;
-    // The watermark may lag or be missing, so the state must not be ahead either.
-    let applied = probe::applied_index(&copy.join(log.live_state?));
-    if applied.is_some_and(|index| index > log.last.index) {
-        return None;
-    }
+    // The state or the watermark must witness where the log ends.
+    let is_whole = match probe::applied_index(&copy.join(log.live_state?)) {
+        Some(applied) => applied <= log.last.index,
+        None => copy.join(own_files::LOG_END_MARK).exists(),
+    };
     let mut history = log.term_history;
     history.commit_to(log.last.index);
-    Some(history)
+    is_whole.then_some(history)
 }
 
 /// Deletes a copy, unless somebody uses it, or has changed it since it was read. Files that other
@@ -340,6 +340,7 @@ mod tests {
         let entries = vec![Entry { index: 2, term: 1, ..Entry::default() }];
         let persist = Persist { entries, sync: true, ..Persist::default() };
         LogWriter::new(engine, &founded).write(&[persist]).unwrap();
+        assert_eq!(read_term_history(copy), None, "its end has no witness");
         let state =
             RocksEngine::open(&copy.join("state-1"), Kind::State, &Budget::default()).unwrap();
         for (index, end) in [(3, None), (2, Some(2))] {

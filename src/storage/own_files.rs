@@ -16,6 +16,9 @@ pub const RAFT: &str = "raft";
 /// Name of the first watermark file of the raft database.
 pub const WATERMARK: &str = "watermark";
 
+/// Name of the second, which records the end of the log.
+pub const LOG_END_MARK: &str = "watermark-log";
+
 /// Directory of the snapshots.
 pub const SNAP: &str = "snap";
 
@@ -31,7 +34,7 @@ const FILES: [&str; 13] = [
     "reached-urls.next",
     "removed",
     WATERMARK,
-    "watermark-log",
+    LOG_END_MARK,
     "watermark-log.next",
     "watermark.next",
 ];
@@ -39,7 +42,7 @@ const FILES: [&str; 13] = [
 /// Returns whether a member has stored data directly in this directory. A member whose raft database
 /// is lost or damaged counts too, so that its start fails and founds no empty cluster.
 pub fn holds_member(dir: &Path) -> bool {
-    let has_marker = ["member-id", "watermark-log"].iter().any(|name| dir.join(name).is_file());
+    let has_marker = ["member-id", LOG_END_MARK].iter().any(|name| dir.join(name).is_file());
     // A member that an earlier version has restored has no marker before its first start.
     let raft = dir.join(RAFT);
     let has_damaged_log = || is_part_of_database(&raft) && probe::family_names(&raft).is_err();
