@@ -15,7 +15,7 @@ use super::{Report, contents, failed, import};
 use crate::{
     config::check_path,
     error::Fatal,
-    machine::{self, Imported, Revisions},
+    machine::{self, Imported, ObsoleteRecords, Revisions},
     node::{self, MemberDir},
     proto::Members,
     storage::bolt::{Pair, Reader},
@@ -57,21 +57,26 @@ impl Import {
             return Err(Fatal::new(what, "name a directory outside of `member`"));
         }
         let source = EtcdDir::open(&self.source, self.wal_dir.as_deref())?;
-        let (members, Imported { revision, keys, leases, .. }) =
+        let (members, Imported { revision, keys, leases, .. }, alarms) =
             MemberDir::new(&self.data_dir)?.create(|dir| source.import_to(dir))?;
         let names: Vec<_> = members.members.iter().map(|member| member.name.as_str()).collect();
         let dir = self.data_dir.display();
         let json = json!({
             "source": self.source.to_string_lossy(), "data_dir": dir.to_string(),
             "revision": revision, "keys": keys, "leases": leases, "members": names,
+            "alarms_left_out": alarms,
         });
-        let text = format!(
+        let mut text = format!(
             "imported {} to {dir}: revision {revision}, {keys} keys, {leases} leases, cluster {:x} \
              with the members {names:?}\n\
              import each member's directory, then start each with its flags and --data-dir {dir}",
             self.source.display(),
             members.cluster_id,
         );
+        if alarms > 0 {
+            text += "\nleft out: etcd's alarms; if `etcdctl alarm list` names this member as CORRUPT, do \
+                not use its data";
+        }
         Ok(Report { text, json }.with_cluster_id(members.cluster_id))
     }
 }
@@ -129,24 +134,31 @@ impl EtcdDir {
         MemberDir::new(&self.root)?.convert(|dir| self.import_to(dir).map(drop))
     }
 
-    fn import_to(&self, dir: &Path) -> Result<(Members, Imported), Fatal> {
+    /// Returns the members, a summary of the data, and the number of alarms that are left out.
+    fn import_to(&self, dir: &Path) -> Result<(Members, Imported, u64), Fatal> {
         let (reader, contents) = contents(&self.database)?;
         let unapplied = self.wal.writes_after(contents.applied_index);
         if unapplied > 0 {
             let root = self.root.display();
             let what = format!("{unapplied} writes in {root} may be only in etcd's log (WAL)");
-            return Err(Fatal::new(what, STOP_CLEANLY));
+            // etcd refuses that put under an alarm, and still logs it.
+            let disarm =
+                if contents.alarms > 0 { "; disarm its alarms before the put" } else { "" };
+            return Err(Fatal::new(what, format!("{STOP_CLEANLY}{disarm}")));
         }
         let members = self.members(&reader)?;
         let id = self.wal.owner.member_id;
-        let fill =
-            |engine: &_| import(&self.database, engine, &reader, &contents, Revisions::default());
+        let obsolete =
+            if self.is_unused() { ObsoleteRecords::Count } else { ObsoleteRecords::Ignore };
+        let fill = |engine: &_| {
+            import(&self.database, engine, &reader, &contents, Revisions::default(), obsolete)
+        };
         let imported = if self.is_unused() {
             node::found_imported(dir, id, &members, fill)?
         } else {
             node::found_continued(dir, id, &members, self.wal.term, fill)?
         };
-        Ok((members, imported))
+        Ok((members, imported, contents.alarms))
     }
 
     fn members(&self, reader: &Reader) -> Result<Members, Fatal> {

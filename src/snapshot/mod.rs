@@ -14,7 +14,7 @@ use std::path::Path;
 use crate::{
     config::check_path,
     error::Fatal,
-    machine::{self, BackupError, Contents, Imported, Revisions},
+    machine::{self, BackupError, Contents, Imported, ObsoleteRecords, Revisions},
     progress::Progress,
     storage::{
         bolt::{self, Reader},
@@ -62,12 +62,14 @@ fn import(
     reader: &Reader,
     contents: &Contents,
     revisions: Revisions,
+    obsolete: ObsoleteRecords,
 ) -> Result<Imported, Fatal> {
     let mut progress = Progress::records("restoring", Some(contents.changes));
-    let imported = machine::import(engine, reader, contents, revisions, &mut |done| {
-        progress.set(done);
-        Ok(())
-    });
+    let imported =
+        machine::import_with_obsolete(engine, reader, contents, revisions, obsolete, &mut |done| {
+            progress.set(done);
+            Ok(())
+        });
     imported.map_err(|error| failed("restore", path, error))
 }
 

@@ -7,7 +7,7 @@ use serde_json::json;
 use super::{Report, check_file, contents, failed, import};
 use crate::{
     error::Fatal,
-    machine::{Contents, Imported, Revisions},
+    machine::{Contents, Imported, ObsoleteRecords, Revisions},
     node::{self, NewMember},
     storage::bolt::{Trailer, trailing_sha256},
 };
@@ -54,7 +54,14 @@ impl Restore {
         let (reader, contents) = contents(&self.file)?;
         let (identity, imported) =
             node::found_restored(&root, self.id, &member.peer_url, |engine| {
-                import(&self.file, engine, &reader, &contents, self.revisions)
+                import(
+                    &self.file,
+                    engine,
+                    &reader,
+                    &contents,
+                    self.revisions,
+                    ObsoleteRecords::Count,
+                )
             })?;
         Ok(member.with_start(self.report(&contents, identity.cluster_id, imported)))
     }

@@ -7,7 +7,7 @@ use serde_json::json;
 use super::{Report, check_file, contents, import, restore::check_hash};
 use crate::{
     error::Fatal,
-    machine::{Imported, Revisions, StateMachine},
+    machine::{Imported, ObsoleteRecords, Revisions, StateMachine},
     node,
     proto::etcdserverpb::RangeRequest,
     scratch,
@@ -40,7 +40,14 @@ impl Verify {
         let unchanged = Revisions { bump: 0, mark_compacted: false };
         let (_, imported) =
             node::found_restored(&dir.path().join("1"), 1, node::REHEARSAL_URL, |engine| {
-                let imported = import(&self.file, engine, &reader, &contents, unchanged)?;
+                let imported = import(
+                    &self.file,
+                    engine,
+                    &reader,
+                    &contents,
+                    unchanged,
+                    ObsoleteRecords::Count,
+                )?;
                 compare(engine, &imported).map(|()| imported)
             })?;
         let (file, Imported { revision, keys, leases, .. }) = (self.file.display(), imported);

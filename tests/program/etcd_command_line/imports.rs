@@ -35,6 +35,11 @@ fn etcdctl(site: &Site, member: usize, line: &str) -> String {
     site.tool("etcdctl", &line).expect(&line)
 }
 
+fn stop(etcd: &mut Running) {
+    kill(Pid::from_raw(etcd.0.id().cast_signed()), Signal::SIGINT).expect("stop etcd");
+    etcd.0.wait().expect("etcd ends");
+}
+
 /// Has each member apply a last put, and stops them. Returns the header of that put.
 async fn stop_and_import(
     site: &Site,
@@ -47,10 +52,7 @@ async fn stop_and_import(
         etcdctl(site, *member, &format!("{login}get key"));
     }
     // One by one: a leader that hands over to a stopping member waits for seconds.
-    for etcd in &mut etcds {
-        kill(Pid::from_raw(etcd.0.id().cast_signed()), Signal::SIGINT).expect("stop etcd");
-        etcd.0.wait().expect("etcd ends");
-    }
+    etcds.iter_mut().for_each(stop);
     for member in members {
         site.snapshot(&format!("import m{member}.etcd --data-dir new-{member}")).expect("import");
     }
@@ -196,4 +198,18 @@ async fn a_sole_founder_refuses_writes_once_a_quorum_of_its_etcds_has_called() {
         (answer.status == 503).then_some(())
     })
     .await;
+}
+
+#[tokio::test]
+async fn an_import_says_that_it_leaves_alarms_out() {
+    let Some(_) = installed(&["etcd"]) else { return };
+    let site = Site::new();
+    let mut etcds = start_etcds(&site, &[0, 1]).await;
+    etcdctl(&site, 0, "put key value");
+    let id = site.members(0).await[0]["ID"].clone();
+    let alarm = json!({"action": "ACTIVATE", "memberID": id, "alarm": "CORRUPT"});
+    site.call(0, "maintenance/alarm", alarm).await;
+    stop(&mut etcds[0]);
+    let report = site.snapshot("import m0.etcd --data-dir new").expect("import");
+    assert!(report.contains("left out: etcd's alarms"), "{report}");
 }

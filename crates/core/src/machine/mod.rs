@@ -45,8 +45,8 @@ use crate::{
 pub use alarms::is_marked_corrupt;
 pub use auth::{Auth, ROOT, Right, SharedAuth, TokenChange};
 pub use backup::{
-    BackupError, Check, Contents, Delta, Exported, Imported, Revisions, import,
-    read_bumped_revision, read_users,
+    BackupError, Check, Contents, Delta, Exported, Imported, ObsoleteRecords, Revisions, import,
+    import_with_obsolete, read_bumped_revision, read_users,
 };
 pub use hash::{KvHash, StateHash, hash_checkpoint, hash_without_passwords};
 pub use initial::{store_founders, with_origin};

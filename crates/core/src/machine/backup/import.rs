@@ -45,6 +45,16 @@ pub struct Revisions {
     pub mark_compacted: bool,
 }
 
+/// Handling of records that a compaction has made obsolete, but has not removed from the file yet.
+/// Clients see no difference. The hash of the state does, by the count of each key's changes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ObsoleteRecords {
+    /// Count them, as all versions do, so that members of any version can restore one snapshot.
+    Count,
+    /// Ignore them, because the members of an etcd stop with different ones.
+    Ignore,
+}
+
 /// Summary of a restored store.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Imported {
@@ -74,6 +84,21 @@ pub fn import<E: Engine>(
     revisions: Revisions,
     check: Check<'_>,
 ) -> Result<Imported, BackupError> {
+    import_with_obsolete(engine, reader, contents, revisions, ObsoleteRecords::Count, check)
+}
+
+/// Like [`import`], with a choice for obsolete records.
+///
+/// # Errors
+/// As [`import`].
+pub fn import_with_obsolete<E: Engine>(
+    engine: &E,
+    reader: &Reader,
+    contents: &Contents,
+    revisions: Revisions,
+    obsolete: ObsoleteRecords,
+    check: Check<'_>,
+) -> Result<Imported, BackupError> {
     let last = contents.revision();
     let revision = last.checked_add(revisions.bump).filter(|&sum| sum <= record::MAX_REVISION);
     let revision = revision.ok_or_else(|| {
@@ -86,6 +111,7 @@ pub fn import<E: Engine>(
     let mut import = Import {
         engine,
         compacted,
+        obsolete,
         last: (0, 0),
         imported: Imported { revision, compacted, ..Imported::default() },
         progress: Progress::new(check),
@@ -106,6 +132,7 @@ pub fn import<E: Engine>(
 struct Import<'a, E> {
     engine: &'a E,
     compacted: u64,
+    obsolete: ObsoleteRecords,
     /// Position of the last change.
     last: (u64, u32),
     imported: Imported,
@@ -171,9 +198,8 @@ impl<E: Engine> Import<'_, E> {
         {
             self.imported.detached -= 1;
         }
-        // etcd compacts in the background, so its members stop with different remains. Those must
-        // leave no trace, such as in the count of a key's changes, or the imported states differ.
-        if place.0 <= self.compacted && before.record().is_some() {
+        let is_obsolete = before.record().is_some() && place.0 <= self.compacted;
+        if is_obsolete && self.obsolete == ObsoleteRecords::Ignore {
             writes.bury(&key, before, BEFORE_ALL_REVISIONS);
             before = KeyState::Unknown;
         }

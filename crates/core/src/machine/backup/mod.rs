@@ -22,7 +22,7 @@ pub use contents::Contents;
 pub use delta::{Delta, read_users};
 pub use export::Exported;
 pub(super) use export::export;
-pub use import::{Imported, Revisions, import};
+pub use import::{Imported, ObsoleteRecords, Revisions, import, import_with_obsolete};
 
 /// Bucket of key changes, by revision.
 const KEY: &[u8] = b"key";

@@ -9,7 +9,10 @@ use tempfile::TempDir;
 
 use super::{apply, apply_one, delete, founding, put};
 use crate::{
-    machine::{BackupError, Contents, Imported, Revisions, StateMachine, import},
+    machine::{
+        BackupError, Contents, Imported, ObsoleteRecords, Revisions, StateMachine, import,
+        import_with_obsolete,
+    },
     proto::{
         Change, CheckpointLeases, Compact, GrantLease, KeyRecord, LeaseRenewal, Put, RevokeLease,
         command::Op,
@@ -347,19 +350,30 @@ fn an_import_gives_one_state_however_far_a_compaction_has_got() {
     let lease = Lease { id: 7, ttl: 60, remaining_ttl: 0 }.encode_to_vec();
     let leases = [(7_i64.to_be_bytes().to_vec(), lease)];
     let meta = [(b"scheduledCompactRev".to_vec(), at(7, 0, ""))];
-    let import_after = |visited: usize| {
+    let import_after = |visited: usize, obsolete| {
         let left =
             records.iter().enumerate().filter(|(at, (is_kept, _))| *is_kept || *at >= visited);
         let left: Vec<Pair> = left.map(|(_, (_, pair))| pair.clone()).collect();
         let directory = TempDir::new().unwrap();
         let file =
             written(directory.path(), &[("key", &left), ("lease", &leases), ("meta", &meta)]);
-        let (machine, summary) = import_with(&file, Revisions::default()).unwrap();
-        (machine.view().hash().unwrap(), summary)
+        let contents = Contents::read(&file, &mut |_| Ok(())).unwrap();
+        let engine = MemoryEngine::new();
+        let summary = import_with_obsolete(
+            &engine,
+            &file,
+            &contents,
+            Revisions::default(),
+            obsolete,
+            &mut |_| Ok(()),
+        );
+        (StateMachine::open(engine).unwrap().view().hash().unwrap(), summary.unwrap())
     };
-    for visited in 0..records.len() {
-        assert_eq!(import_after(visited), import_after(records.len()), "after {visited} records");
+    let finished = import_after(records.len(), ObsoleteRecords::Count);
+    for visited in 0..=records.len() {
+        assert_eq!(import_after(visited, ObsoleteRecords::Ignore), finished, "{visited} records");
     }
+    assert_ne!(import_after(0, ObsoleteRecords::Count), finished);
 }
 
 #[test]
