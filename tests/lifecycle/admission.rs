@@ -121,6 +121,17 @@ impl World {
         assert!(removed.is_none() || has_quorum, "rule 7: no quorum runs without {removed:?}");
     }
 
+    /// Returns whether a majority of some cluster's voters runs with the whole log of these data.
+    fn is_on_quorum(&self, copy: &Data) -> bool {
+        let running = self.all().filter(|at| self.takes_part(*at)).filter_map(|at| self.data(at));
+        let holders: Vec<_> = running.filter(|data| copy.is_prefix_of(&data.log)).collect();
+        holders.iter().any(|newest| {
+            let voters = machine::conf_state(&newest.members()).voters;
+            let side = holders.iter().filter(|data| data.is_prefix_of(&newest.log));
+            side.filter(|data| voters.contains(&data.identity.member_id)).count() > voters.len() / 2
+        })
+    }
+
     /// Checks rules 6, 8 and 9 on a durable effect.
     pub fn check_healing_effect(&mut self, at: usize, effect: &Effect) {
         let disk = &self.machines[at].disk;
@@ -142,7 +153,7 @@ impl World {
             }
             Effect::DeleteCopy(copy) => {
                 assert!(
-                    is_retired(&disk.copies[&copy.name].data),
+                    self.is_on_quorum(&disk.copies[&copy.name].data),
                     "rule 8: {at} deletes the only copy"
                 );
             }
