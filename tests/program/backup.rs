@@ -276,6 +276,8 @@ async fn a_gap_begins_a_new_span_and_old_ones_are_deleted() {
         (node.http().status("first_index").await > first_index.max(last_archived)).then_some(())
     })
     .await;
+    // The status shows a truncation before it is on disk. This write is synced after it.
+    node.http().put("key", "unsaved").await;
     node.kill();
     node.set("--backup-url", store.url());
     node.start().await;
