@@ -15,6 +15,7 @@ use metastore_harness::{built_binary, clean_command};
 use prost::Message as _;
 use reqwest::Method;
 use serde_json::Value;
+use sha2::{Digest as _, Sha256};
 use tempfile::TempDir;
 use tokio::time::timeout;
 
@@ -63,7 +64,7 @@ impl Etcd {
     fn restore(&self, file: &Path, data: &str) {
         let peer_url = self.node.peer_url();
         let mut command = Command::new(restoring_program());
-        command.args(["snapshot", "restore", "--skip-hash-check"]).arg(file);
+        command.args(["snapshot", "restore"]).arg(file);
         command.arg("--data-dir").arg(self.dir.path().join(data));
         command.args(["--initial-advertise-peer-urls", &peer_url]);
         command.args(["--initial-cluster", &format!("default={peer_url}")]);
@@ -340,7 +341,10 @@ fn write_bumped_snapshot(path: &Path) {
     }
     file.bucket(b"meta").expect("a bucket");
     file.put(b"scheduledCompactRev", &place(1000)).expect("a record");
-    file.finish().expect("a snapshot");
+    file.finish().expect("a database");
+    let mut content = fs::read(path).expect("its content");
+    content.extend(Sha256::digest(&content));
+    fs::write(path, content).expect("a snapshot");
 }
 
 #[tokio::test(flavor = "multi_thread")]
