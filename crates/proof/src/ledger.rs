@@ -14,8 +14,9 @@ use std::{
     time::{Duration, Instant},
 };
 
+use futures_util::{StreamExt as _, stream};
 use reqwest::Method;
-use tokio::{sync::Semaphore, task::JoinSet};
+use tokio::{task::JoinSet};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
@@ -193,20 +194,14 @@ impl Ledger {
         for clash in clashes {
             figures.violation(clash);
         }
-        let places = Arc::new(Semaphore::new(CHECKS_AT_ONCE));
-        let mut reads = JoinSet::new();
-        for (key, written) in keys {
-            let place = Arc::clone(&places).acquire_owned().await?;
-            let endpoint = endpoint.clone();
-            reads.spawn(async move {
-                let found = settled(&endpoint, &key).await;
-                drop(place);
-                (key, written, found)
-            });
-        }
+        // The first read that fails ends the check. Otherwise each key would wait for a dead member.
+        let reads = stream::iter(keys).map(|(key, written)| async move {
+            let found = settled(endpoint, &key).await;
+            (key, written, found)
+        });
+        let mut reads = reads.buffer_unordered(CHECKS_AT_ONCE);
         let mut checked = 0;
-        while let Some(read) = reads.join_next().await {
-            let (key, written, found) = read?;
+        while let Some((key, written, found)) = reads.next().await {
             match wrong(&written, &found?) {
                 Some(why) => figures.violation(format!("member {}: {key} {why}", endpoint.id)),
                 None if matches!(written.told, Told::Acknowledged(_)) => checked += 1,

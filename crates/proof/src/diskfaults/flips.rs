@@ -141,7 +141,13 @@ async fn suspect_serves(
         ledger.probe(&client, number, true, bench.figures).await;
         ledger.probe(&client, number, false, bench.figures).await;
     }
-    // Computing the hash reads all data.
+    survives_hashing(group, victim).await
+}
+
+/// Makes a member read all its data for a hash. Returns whether it still runs afterwards.
+///
+/// A running process alone proves nothing: on a busy machine it may still be on its way out.
+async fn survives_hashing(group: &mut Group, victim: u64) -> Result<bool> {
     eventually("a hash or an end", async || {
         let member = group.member_mut(victim).ok()?;
         if !member.is_up().unwrap_or(false) {
@@ -190,12 +196,7 @@ async fn join_damaged(
             ledger.probe(&endpoint, number, true, bench.figures).await;
         }
     }
-    // Computing the hash makes every member read all data.
-    for endpoint in group.endpoints() {
-        let _or_it_ends = endpoint.state().await;
-    }
-    tokio::time::sleep(POLL).await;
-    if group.member_mut(leader)?.is_up()? {
+    if survives_hashing(group, leader).await? {
         bench.figures.count("harmless flips", 1);
     } else {
         orderly_end(group.member_mut(leader)?, END_LIMIT, bench.figures).await?;
