@@ -8,7 +8,6 @@ mod in_process;
 use std::{fs, sync::Arc};
 
 use metastore::{config::ClusterEntry, metrics::Metrics, node::Node};
-use metastore_harness::testing::eventually;
 use rcgen::IsCa;
 use rustls::pki_types::ServerName;
 use slog::{Discard, Logger, o};
@@ -52,11 +51,7 @@ impl Member {
         config.tls.peer.crl_file = Some(authority.revoke(&[], false).into());
         let logger = Logger::root(Discard, o!());
         let node = Node::start(config, &Handle::current(), Metrics::new(), logger).await;
-        let node = node.expect("a node that starts");
-        // A shutdown during the founding misses the threads that this starts. They would close RocksDB
-        // while the process exits, which aborts it.
-        eventually("a ready member", async || node.handle().is_ready().await.ok()).await;
-        Self { node, port, authority, pinned, _dir: dir }
+        Self { node: node.expect("a node that starts"), port, authority, pinned, _dir: dir }
     }
 
     /// Sends a request with this certificate. Returns the connection if it was served.

@@ -80,7 +80,7 @@ use tokio::{
     runtime,
     sync::{mpsc, watch as observed},
 };
-use tokio_util::sync::CancellationToken;
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
     config::Config,
@@ -172,6 +172,8 @@ pub(crate) struct Parts {
     stop: CancellationToken,
     /// Ends the network tasks.
     cancel: CancellationToken,
+    /// Task that continues the start, and may start the threads.
+    start_task: TaskTracker,
     // A lock because the threads start once the cluster is formed, and `Node::shutdown` joins them.
     threads: Mutex<Vec<JoinHandle<()>>>,
 }
@@ -245,6 +247,7 @@ impl Node {
             peer_port: OnceLock::new(),
             stop: CancellationToken::new(),
             cancel: CancellationToken::new(),
+            start_task: TaskTracker::new(),
             threads: Mutex::default(),
             config,
         });
@@ -307,10 +310,14 @@ impl Node {
         self.handle.shared.phase.send_replace(phase);
         self.parts.cancel.cancel();
         self.parts.stop.cancel();
-        let threads = std::mem::take(&mut *self.parts.threads.lock());
-        let joined = tokio::task::spawn_blocking(move || {
-            threads.into_iter().for_each(|thread| drop(thread.join()));
-        });
+        let joined = async {
+            // The start sees the cancellation only when it waits, so it may still add threads.
+            self.parts.start_task.close();
+            self.parts.start_task.wait().await;
+            let threads = std::mem::take(&mut *self.parts.threads.lock());
+            let join_all = || threads.into_iter().for_each(|thread| drop(thread.join()));
+            tokio::task::spawn_blocking(join_all).await
+        };
         if tokio::time::timeout(THREADS_TIMEOUT, joined).await.is_err() {
             slog::warn!(self.parts.logger, "stopping although a disk write is still under way");
         }
@@ -371,7 +378,7 @@ impl Parts {
         start: impl Future<Output = Result<(), Fatal>> + Send + 'static,
     ) {
         let parts = Arc::clone(self);
-        tokio::spawn(async move {
+        self.start_task.spawn(async move {
             if let Some(Err(fatal)) = parts.cancel.run_until_cancelled(start).await {
                 parts.handle.fail(fatal);
             }

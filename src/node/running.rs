@@ -172,7 +172,12 @@ impl Parts {
     ) -> Result<(), Fatal> {
         self.spawn_all(threads)?;
         let running = Arc::new(running);
-        self.handle.shared.phase.send_replace(Phase::Running(Arc::clone(&running)));
+        self.handle.shared.phase.send_modify(|phase| {
+            // A shutdown may have begun during the start.
+            if !matches!(phase, Phase::Stopping) {
+                *phase = Phase::Running(Arc::clone(&running));
+            }
+        });
         self.start_lease_keeper(Arc::clone(&running), leases, lease_questions);
         if let Some(backup) = self.config.backup.clone() {
             let thread = archiving::Thread {
