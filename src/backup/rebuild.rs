@@ -15,7 +15,7 @@ use crate::{
     machine::StateMachine,
     progress::Progress,
     proto::BaseHeader,
-    storage::rocks::{RocksEngine, sync_directory},
+    storage::rocks::{Image, RocksEngine, sync_directory},
 };
 
 const REMEDY: &str =
@@ -101,6 +101,11 @@ impl<'a> Rebuild<'a> {
         self.source.runtime.block_on(self.source.archive.download(self.span, base, &mut append))?;
         for file in &base.files {
             File::open(dir.join(&file.name)).and_then(|it| it.sync_all()).map_err(unwritable)?;
+        }
+        if self.purpose == Purpose::Verify {
+            // The checksums of objects cannot show damage that a file had before its upload.
+            let inspected = Image::open(dir).and_then(|image| image.inspect()?.finish());
+            inspected.map_err(|fatal| format!("the base is damaged: {}", fatal.what))?;
         }
         Ok(sync_directory(dir)?)
     }

@@ -111,7 +111,7 @@ impl SnapshotThread {
         let mut snapshot = self.data_dir.new_snapshot();
         let state = self.databases.read().state.clone();
         state.checkpoint(&snapshot.dir)?;
-        let image = Image::open(&snapshot.dir)?;
+        let image = Image::reader(&snapshot.dir)?;
         let (position, members) = machine::standing(&image)?;
         snapshot.format = machine::stored_format(&image)?.unwrap_or_default();
         drop(image);

@@ -29,7 +29,10 @@ use crate::{
 /// Problem of a checkpoint that keeps replaced files on a disk that is filling up.
 const NO_ROOM: &str = "a base was given up, because it kept old files while the disk filled up";
 
-/// A checkpoint whose every record has been read, so that no damaged file becomes a base.
+/// Bytes that are inspected between two looks at the clock.
+const INSPECTION_STEP_BYTES: u64 = 64 << 10;
+
+/// A checkpoint that has been inspected, so that no damaged file becomes a base.
 pub(super) struct BaseFiles {
     snapshot: MadeSnapshot,
     data_dir: DataDir,
@@ -69,7 +72,7 @@ fn list(dir: &Path) -> io::Result<Vec<Listed>> {
     listed.collect()
 }
 
-/// Hashes a checkpoint at the pace of the consistency check.
+/// Inspects and hashes a checkpoint at the pace of the consistency check.
 fn hash(
     dir: &Path,
     data_dir: &DataDir,
@@ -87,9 +90,23 @@ fn hash(
         }
         Ok::<_, Trouble>(())
     };
-    let hashed = machine::hash_checkpoint(Image::open(dir)?, &go_on)?;
+    let hashed = machine::hash_checkpoint(Image::reader(dir)?, &go_on)?;
     let (applied, hash) = hashed.ok_or("a base waits for the end of a large deletion")?;
+    inspect(dir, &go_on)?;
     Ok((applied.into(), hash.hash))
+}
+
+/// Looks for damage, also in the blocks that a hash does not need. Calls `go_on` between its steps.
+fn inspect(dir: &Path, go_on: &dyn Fn() -> Worked<()>) -> Worked<()> {
+    let image = Image::open(dir)?;
+    let mut inspection = image.inspect()?;
+    let mut bytes = 0;
+    while !inspection.is_finished() {
+        go_on()?;
+        bytes += INSPECTION_STEP_BYTES;
+        inspection.read_to(bytes)?;
+    }
+    Ok(())
 }
 
 fn unreadable(cause: io::Error) -> Trouble {
@@ -127,5 +144,44 @@ impl Checkpoint for BaseFiles {
         let file = File::open(self.snapshot.dir.join(file)).map_err(unreadable)?;
         file.read_exact_at(&mut part, offset).map_err(unreadable)?;
         Ok(part.into())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        machine::StateMachine,
+        proto::{Founder, FoundingRecord},
+        storage::{Batch, Engine as _, Family},
+    };
+
+    #[tokio::test]
+    async fn damage_that_no_hash_reads_becomes_no_base() {
+        let dir = tempfile::tempdir().unwrap();
+        let data_dir = DataDir::open(dir.path().to_owned()).unwrap();
+        let state = data_dir.create_state("state-1").unwrap();
+        let founder = Founder { id: 1, peer_url: "http://a:1".to_owned(), incarnation: 1 };
+        StateMachine::bootstrap(&state, &FoundingRecord { founders: vec![founder] }).unwrap();
+        let mut rows = Batch::default();
+        for number in 0..20_000_u64 {
+            rows.put(Family::Current, number.to_be_bytes().to_vec(), vec![7; 8]);
+        }
+        state.write(rows, true).unwrap();
+        state.compact();
+        let mut deletion = Batch::default();
+        deletion.delete_range(Family::Current, vec![0], vec![1]);
+        state.write(deletion, true).unwrap();
+        let intact = BaseFiles::make(state.clone(), data_dir.clone(), 0).await.unwrap();
+
+        // The checkpoint shares its tables with the database.
+        let tables = intact.files.iter().filter(|file| intact.is_immutable(&file.name));
+        let table = tables.max_by_key(|file| file.size).unwrap();
+        let path = intact.snapshot.dir.join(&table.name);
+        let file = File::options().write(true).open(path).unwrap();
+        file.write_all_at(b"damage", table.size / 2).unwrap();
+        machine::hash_checkpoint(Image::reader(&intact.snapshot.dir).unwrap(), &|| Worked::Ok(()))
+            .unwrap();
+        assert!(matches!(BaseFiles::make(state, data_dir, 0).await, Err(Trouble::Fatal(_))));
     }
 }

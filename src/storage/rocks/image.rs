@@ -7,12 +7,13 @@ use std::{
 
 use bytes::Bytes;
 use rocksdb::{
-    ColumnFamily, ColumnFamilyDescriptor, DB, DBRawIterator, InfoLogger, LogLevel, ReadOptions,
+    BlockBasedTablePinningTier, ColumnFamily, ColumnFamilyDescriptor, DB, DBRawIterator,
+    InfoLogger, LogLevel, ReadOptions,
 };
 
 use super::{
     Budget, Kind, fatal, log_files,
-    options::{database_options, family_options},
+    options::{database_options, family_options, table_options},
     read_counter::ReadCounter,
     rows::{Pairs, Rows},
 };
@@ -27,6 +28,10 @@ const MEMORY_BYTES: usize = 8 << 20;
 /// Maximum number of table files that a checkpoint holds open.
 const MAX_OPEN_FILES: i32 = 32;
 
+/// The same for an [`Inspection`], which keeps the whole filter and index of each in memory. RocksDB
+/// accepts no less, and uses ten of them for tables.
+const MAX_INSPECTED_FILES: i32 = 20;
+
 /// Maximum bytes of records that an [`Inspection`] reads in one call, even if they are much larger
 /// than most of their family. Reading this much takes a fraction of a second.
 const MAX_AT_ONCE: usize = 16 << 20;
@@ -37,19 +42,40 @@ pub struct Image {
     dir: PathBuf,
 }
 
+/// Reason for which a checkpoint is opened.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    Inspection,
+    Lookups,
+}
+
 impl Image {
-    /// Opens the checkpoint in `dir`.
+    /// Opens the checkpoint in `dir`, so that it can be [inspected](Self::inspect).
     ///
     /// # Errors
     /// When it is damaged or cannot be read.
     pub fn open(dir: &Path) -> Result<Self, Fatal> {
+        Self::open_for(Purpose::Inspection, dir)
+    }
+
+    /// Opens the checkpoint in `dir` to read records, with less work for each table.
+    pub(crate) fn reader(dir: &Path) -> Result<impl Reader + Sync + use<>, Fatal> {
+        Self::open_for(Purpose::Lookups, dir)
+    }
+
+    fn open_for(purpose: Purpose, dir: &Path) -> Result<Self, Fatal> {
         log_files::check_manifest(dir)?;
         // Uses its own block cache. The table files of a checkpoint are the same files as the live
         // database's, so the shared cache may hold blocks that the disk has lost.
         let budget = &Budget::new(MEMORY_BYTES);
         let floor = Floor::default();
         let descriptors = Kind::State.families().iter().map(|&family| {
-            let options = family_options(family, Kind::State, budget, &floor);
+            let mut options = family_options(family, Kind::State, budget, &floor);
+            if purpose == Purpose::Inspection {
+                let mut tables = table_options(family, budget);
+                tables.set_partition_pinning_tier(BlockBasedTablePinningTier::All);
+                options.set_block_based_table_factory(&tables);
+            }
             ColumnFamilyDescriptor::new(family.name(), options)
         });
         let mut options = database_options(Kind::State, budget);
@@ -59,6 +85,11 @@ impl Image {
         // sixteen threads to open them would take longer than opening them.
         options.set_max_open_files(MAX_OPEN_FILES);
         options.set_max_file_opening_threads(1);
+        if purpose == Purpose::Inspection {
+            options.set_max_open_files(MAX_INSPECTED_FILES);
+            // Each of the usual 64 shards keeps a table open, whatever the limit.
+            options.set_table_cache_num_shard_bits(0);
+        }
         // RocksDB's info log would be sent with the checkpoint's files.
         options.set_info_logger(InfoLogger::new_callback_logger(LogLevel::Fatal, |_, _| {}));
         let db = DB::open_cf_descriptors_read_only(&options, dir, descriptors, false)
@@ -84,8 +115,16 @@ impl Image {
     }
 }
 
-/// Incremental verification of every record of an [`Image`]. It finds all damage, since each block
-/// of a table has a checksum.
+/// Incremental verification of an [`Image`] by the checksums of its blocks.
+///
+/// A plain scan misses blocks on which a member fails later:
+///
+/// - The partitions of a filter. Lookups ignore their damage, and `DB::VerifyChecksum` skips them.
+///   They are checked when a table is opened, if they are pinned and the read may fill the cache
+///   (`BlockBasedTable::PrefetchIndexAndFilterBlocks`).
+/// - Blocks below a range tombstone. A scan seeks past them, but a compaction reads them.
+///
+/// No read reaches a value in a blob file that a newer one hides, so that stays unverified.
 pub struct Inspection<'a> {
     image: &'a Image,
     /// Families still to be read.
@@ -121,7 +160,8 @@ impl Inspection<'_> {
                 None => {
                     let Some(&family) = self.families.next() else { break };
                     let mut options = ReadOptions::default();
-                    options.fill_cache(false);
+                    #[allow(deprecated, reason = "nothing else reads below a range tombstone")]
+                    options.set_ignore_range_deletions(true);
                     let handle = self.image.handle(family);
                     let mut records = self.image.db.raw_iterator_cf_opt(handle, options);
                     records.seek_to_first();
@@ -144,7 +184,8 @@ impl Inspection<'_> {
         Ok(())
     }
 
-    fn is_finished(&self) -> bool {
+    /// Returns whether all records are read.
+    pub fn is_finished(&self) -> bool {
         self.records.is_none() && self.families.len() == 0
     }
 }
@@ -234,6 +275,49 @@ mod tests {
         assert!(!inspection.is_finished());
         inspection.read_to(bytes).unwrap();
         assert!(inspection.is_finished(), "{} of {bytes} bytes", inspection.seen);
+    }
+
+    /// Makes a checkpoint with a table below level 0 in each family that has filters. Returns the
+    /// tables. RocksDB opens some of them with the database, and the others at their first use.
+    fn checkpoint_with_filters(image: &Path, later: Batch) -> Vec<PathBuf> {
+        let dir = image.with_file_name("db");
+        let engine = RocksEngine::open(&dir, Kind::State, &Budget::default()).unwrap();
+        let mut batch = Batch::default();
+        for family in [Family::Current, Family::Deleted, Family::Leases] {
+            for number in 0..20_000_u64 {
+                batch.put(family, number.to_be_bytes().to_vec(), vec![7; 8]);
+            }
+        }
+        engine.write(batch, true).unwrap();
+        engine.compact();
+        let mut tables = engine.0.db.live_files().unwrap();
+        tables.retain(|table| table.level > 0);
+        assert_eq!(tables.len(), 3);
+        engine.write(later, false).unwrap();
+        engine.checkpoint(image).unwrap();
+        tables.iter().map(|table| image.join(table.name.trim_start_matches('/'))).collect()
+    }
+
+    #[test]
+    fn damage_is_found_in_filters_and_in_deleted_ranges() {
+        let mut deletion = Batch::default();
+        deletion.delete_range(Family::Current, vec![0], vec![1]);
+        for later in [Batch::default(), deletion] {
+            let dir = tempfile::tempdir().unwrap();
+            let image = dir.path().join("image");
+            for table in checkpoint_with_filters(&image, later) {
+                inspect(&image).unwrap();
+                let intact = fs::read(&table).unwrap();
+                // The filter takes more than a twentieth of each file.
+                for at in (0..20).map(|part| intact.len() * part / 20) {
+                    let mut flipped = intact.clone();
+                    flipped[at] ^= 4;
+                    fs::write(&table, flipped).unwrap();
+                    assert!(inspect(&image).is_err(), "{table:?}: {at} of {}", intact.len());
+                }
+                fs::write(&table, intact).unwrap();
+            }
+        }
     }
 
     #[test]

@@ -186,14 +186,14 @@ pub(super) fn database_options(kind: Kind, budget: &Budget) -> Options {
     options
 }
 
-/// Returns the options of one family.
-pub(super) fn family_options(
-    family: Family,
-    kind: Kind,
-    budget: &Budget,
-    floor: &Floor,
-) -> Options {
-    let by_key = matches!(family, Family::Current | Family::Deleted | Family::Leases);
+/// Returns whether a family is mostly read by key, and so has Bloom filters.
+fn is_read_by_key(family: Family) -> bool {
+    matches!(family, Family::Current | Family::Deleted | Family::Leases)
+}
+
+/// Returns the options of one family's table files.
+pub(super) fn table_options(family: Family, budget: &Budget) -> BlockBasedOptions {
+    let by_key = is_read_by_key(family);
     let mut blocks = BlockBasedOptions::default();
     blocks.set_block_cache(&budget.cache);
     blocks.set_block_size(if by_key { POINT_BLOCK_BYTES } else { SCAN_BLOCK_BYTES });
@@ -209,10 +209,19 @@ pub(super) fn family_options(
     blocks.set_cache_index_and_filter_blocks(true);
     blocks.set_cache_index_and_filter_blocks_with_high_priority(true);
     blocks.set_pin_l0_filter_and_index_blocks_in_cache(true);
+    blocks
+}
 
+/// Returns the options of one family.
+pub(super) fn family_options(
+    family: Family,
+    kind: Kind,
+    budget: &Budget,
+    floor: &Floor,
+) -> Options {
     let mut options = Options::default();
-    options.set_block_based_table_factory(&blocks);
-    if by_key {
+    options.set_block_based_table_factory(&table_options(family, budget));
+    if is_read_by_key(family) {
         options.set_memtable_whole_key_filtering(true);
         options.set_memtable_prefix_bloom_ratio(BUFFER_BLOOM_PART);
     }
