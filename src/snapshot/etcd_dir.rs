@@ -26,6 +26,9 @@ use wal::Wal;
 /// Remedy for files that etcd did not close. etcd 3.4 stores its log position only with a key.
 const STOP_CLEANLY: &str = "start etcd on it, put any key, stop it with SIGTERM, and import again";
 
+/// Start of the remedy for a log that may not be the one of the database.
+const CHECK_WAL_DIR: &str = "if etcd had a --wal-dir, give the same one; otherwise";
+
 /// Options of `snapshot import`.
 #[derive(Debug, Clone)]
 pub struct Import {
@@ -69,9 +72,11 @@ impl Import {
         let mut text = format!(
             "imported {} to {dir}: revision {revision}, {keys} keys, {leases} leases, cluster {:x} \
              with the members {names:?}\n\
+             this is member {:x}\n\
              import each member's directory, then start each with its flags and --data-dir {dir}",
             self.source.display(),
             members.cluster_id,
+            source.wal.owner.member_id,
         );
         if alarms > 0 {
             text += "\nleft out: etcd's alarms; if `etcdctl alarm list` names this member as CORRUPT, do \
@@ -108,7 +113,7 @@ impl EtcdDir {
         let wal = Wal::read(&wal_dir).map_err(|cause| {
             let what = format!("cannot read etcd's log in {}: {cause}", wal_dir.display());
             if wal_dir.exists() {
-                return Fatal::new(what, STOP_CLEANLY);
+                return Fatal::new(what, format!("{CHECK_WAL_DIR} {STOP_CLEANLY}"));
             }
             let remedy = format!(
                 "name it with --wal-dir; if there is none, restore the database, which may lack the \
@@ -137,6 +142,16 @@ impl EtcdDir {
     /// Returns the members, a summary of the data, and the number of alarms that are left out.
     fn import_to(&self, dir: &Path) -> Result<(Members, Imported, u64), Fatal> {
         let (reader, contents) = contents(&self.database)?;
+        // Such a log would hide unapplied writes, and would lower the term.
+        if self.wal.last < contents.applied_index {
+            let what = format!(
+                "etcd's log (WAL) ends at index {}, but {} has applied {}",
+                self.wal.last,
+                self.database.display(),
+                contents.applied_index
+            );
+            return Err(Fatal::new(what, format!("{CHECK_WAL_DIR} {STOP_CLEANLY}")));
+        }
         let unapplied = self.wal.writes_after(contents.applied_index);
         if unapplied > 0 {
             let root = self.root.display();
@@ -164,7 +179,8 @@ impl EtcdDir {
     fn members(&self, reader: &Reader) -> Result<Members, Fatal> {
         let unfit = |why: String| {
             let what = format!("the members in {} cannot be imported: {why}", self.root.display());
-            Fatal::new(what, "use another member's directory, or restore a snapshot")
+            let remedy = "use another member's directory, or restore a snapshot";
+            Fatal::new(what, format!("{CHECK_WAL_DIR} {remedy}"))
         };
         let mut members = Members { cluster_id: self.wal.owner.cluster_id, ..Members::default() };
         // The restore of etcd 3.4 writes the new members only to the log.

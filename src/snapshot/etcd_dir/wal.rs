@@ -122,7 +122,8 @@ pub(super) struct Wal {
     writes: Vec<u64>,
     /// Index of the newest entry that the log lacks, because a snapshot replaced it.
     missing: u64,
-    last: u64,
+    /// Index of the last entry, or of a snapshot behind it.
+    pub last: u64,
     crc: u32,
 }
 

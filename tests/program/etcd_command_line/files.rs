@@ -128,6 +128,9 @@ async fn a_used_directory_of_etcd_is_refused_and_imported_without_a_loss() {
         refusal.contains("only in etcd's log") && !site.place.path("new").exists(),
         "{refusal}"
     );
+    let log = site.place.path("m0.etcd/member/wal");
+    let name = "0000000000000000-0000000000000000.wal";
+    fs::copy(log.join(name), site.place.path(name)).expect("a copy of the log");
 
     let mut stopped = real_etcd(&site).await;
     site.call(0, "kv/put", put).await;
@@ -136,6 +139,9 @@ async fn a_used_directory_of_etcd_is_refused_and_imported_without_a_loss() {
     kill(Pid::from_raw(stopped.0.id().cast_signed()), Signal::SIGTERM).expect("stop etcd");
     stopped.0.wait().expect("etcd ends");
     site.refuses(0, &[], "metastore snapshot import m0.etcd").await;
+    let refusal =
+        site.snapshot("import m0.etcd --wal-dir . --data-dir new").expect_err("an old log");
+    assert!(refusal.contains("ends at index") && refusal.contains("--wal-dir"), "{refusal}");
     fs::create_dir_all(site.place.path("new/lost+found")).expect("a mounted volume");
     assert!(import().expect("import").contains("[\"m0\"]"));
     assert!(import().is_err_and(|text| text.contains("holds a member")));
