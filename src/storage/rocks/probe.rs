@@ -24,15 +24,13 @@ pub fn family_names(dir: &Path) -> Result<Vec<String>, Fatal> {
 /// Returns the id of the member whose raft database this is, if it has one and can be read.
 pub fn member_id(dir: &Path) -> Option<u64> {
     // The entries of the log are in another family, so the replay keeps none of them in memory.
-    let db = open_read_only(dir, &[Family::State])?;
-    let identity = db.get_cf(db.cf_handle(Family::State.name())?, keys::IDENTITY).ok()??;
+    let identity = read_value(dir, Family::State, keys::IDENTITY)?;
     Some(Identity::decode(identity.as_slice()).ok()?.member_id)
 }
 
 /// Returns the index of the last entry in a state database, if that can be read.
 pub fn applied_index(dir: &Path) -> Option<u64> {
-    let db = open_read_only(dir, &[Family::Meta])?;
-    let applied = db.get_cf(db.cf_handle(Family::Meta.name())?, keys::APPLIED).ok()??;
+    let applied = read_value(dir, Family::Meta, keys::APPLIED)?;
     Some(AppliedState::decode(applied.as_slice()).ok()?.index)
 }
 
@@ -40,6 +38,11 @@ pub fn applied_index(dir: &Path) -> Option<u64> {
 pub fn raft_database(dir: &Path) -> Option<RocksEngine> {
     let db = open_read_only(dir, Kind::Raft.families())?;
     Some(RocksEngine::new(db, dir, Kind::Raft, &Budget::default(), Floor::default()))
+}
+
+fn read_value(dir: &Path, family: Family, key: &[u8]) -> Option<Vec<u8>> {
+    let db = open_read_only(dir, &[family])?;
+    db.get_cf(db.cf_handle(family.name())?, key).ok()?
 }
 
 fn open_read_only(dir: &Path, families: &[Family]) -> Option<DB> {
