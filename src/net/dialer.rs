@@ -1,9 +1,9 @@
 //! HTTP client for peer URLs of all schemes: http, https, unix and unixs.
 
-use std::{collections::HashMap, fmt, sync::Arc};
+use std::{collections::HashMap, fmt, net::SocketAddr, sync::Arc};
 
 use parking_lot::Mutex;
-use reqwest::{Client, ClientBuilder, Method, RequestBuilder};
+use reqwest::{Client, ClientBuilder, Method, RequestBuilder, Url};
 
 use super::tls::{Connector, Lapse};
 use crate::config::{is_https, socket_path, split_url, url_like};
@@ -67,11 +67,25 @@ impl Dialer {
     }
 
     /// Returns a POST that may last long, on a connection of its own. The caller drops it when the
-    /// peer's certificate lapses.
-    pub(crate) fn post_lasting(&self, url: String) -> reqwest::Result<(RequestBuilder, Lapse)> {
+    /// peer's certificate lapses. An `address` replaces the lookup of the host name; the certificate
+    /// must still be valid for the name.
+    pub(crate) fn post_lasting(
+        &self,
+        url: String,
+        address: Option<SocketAddr>,
+    ) -> reqwest::Result<(RequestBuilder, Lapse)> {
         let (pool, url) = match over_socket(&url) {
             Some((path, url)) => (self.new_pool(Some(path))?, url),
-            None => (self.new_pool(None)?, url),
+            None => {
+                let mut builder = (self.0.builder)();
+                if let Some(address) = address
+                    && let Ok(parsed) = Url::parse(&url)
+                    && let Some(name) = parsed.domain()
+                {
+                    builder = builder.resolve(name, address);
+                }
+                (Pool::new(builder, &self.0.connector)?, url)
+            }
         };
         Ok((pool.client.post(url), pool.lapse))
     }

@@ -4,9 +4,9 @@
 //! request only if no byte of it was written. Streams use HTTP/1.1, so that each has its own
 //! connection and large transfers delay no other stream.
 
-use std::{error::Error, fmt, time::Duration};
+use std::{error::Error, fmt, net::SocketAddr, time::Duration};
 
-use axum::http::{HeaderMap, StatusCode};
+use axum::http::{HeaderMap, StatusCode, header::CONNECTION};
 use bytes::{Bytes, BytesMut};
 use prost::Message as _;
 use reqwest::{Client, RequestBuilder, Response, redirect, retry};
@@ -156,8 +156,14 @@ impl PeerClient {
     /// # Errors
     /// Fails if no usable answer arrives within two seconds.
     pub async fn hello(&self, url: &str) -> Result<FoundingHello, CallError> {
-        let request = self.http.get(format!("{url}/raft/founding")).timeout(QUESTION_TIMEOUT);
-        answer(request, None).await
+        answer(self.hello_request(url), None).await
+    }
+
+    /// Returns a request that closes its connection. A hello asks who is at a URL now, and is repeated
+    /// so often that a pooled connection would outlive every change of the host name's address.
+    fn hello_request(&self, url: &str) -> RequestBuilder {
+        let request = self.http.get(format!("{url}/raft/founding"));
+        request.timeout(QUESTION_TIMEOUT).header(CONNECTION, "close")
     }
 
     /// Like [`hello`](Self::hello), and tells the peer this member's cluster, id and URLs.
@@ -165,8 +171,7 @@ impl PeerClient {
     /// # Errors
     /// As [`hello`](Self::hello).
     pub async fn hello_from(&self, url: &str, own: &Directory) -> Result<FoundingHello, CallError> {
-        let request = self.http.get(format!("{url}/raft/founding")).timeout(QUESTION_TIMEOUT);
-        let request = request.header(CLUSTER, own.identity().cluster_id);
+        let request = self.hello_request(url).header(CLUSTER, own.identity().cluster_id);
         let request = request.header(headers::FROM, own.identity().member_id);
         answer(headers::with_urls(request, own.announced_urls()), None).await
     }
@@ -295,17 +300,18 @@ impl PeerClient {
     }
 
     /// Like [`stream`](Self::stream), for a request without a time limit. The caller drops it when
-    /// the peer's certificate lapses.
+    /// the peer's certificate lapses. With an `address`, the URL's host name is not looked up.
     pub(super) fn lasting_stream(
         &self,
         url: &str,
+        address: Option<SocketAddr>,
         path: &str,
         identity: &Identity,
         to: u64,
     ) -> Result<(RequestBuilder, Lapse), CallError> {
         let (request, lapse) = self
             .http
-            .post_lasting(format!("{url}{path}"))
+            .post_lasting(format!("{url}{path}"), address)
             .map_err(|error| CallError::NotConnected(causes(&error)))?;
         Ok((headers::identify(request, identity, to), lapse))
     }

@@ -18,6 +18,7 @@ mod tests;
 
 use std::{
     collections::BTreeMap,
+    net::SocketAddr,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -69,8 +70,7 @@ struct DirectoryState {
     merged: watch::Sender<Arc<Members>>,
     // Needs a lock, because each stream has a task. Held for one lookup, and never while `sources`
     // is being locked.
-    /// Time since which the stream of messages to a peer is open.
-    links: Mutex<BTreeMap<u64, Instant>>,
+    links: Mutex<BTreeMap<u64, Link>>,
     /// Notified when the result of `known_urls` may have changed.
     learned: Notify,
     /// Whether this member must listen at its former URL too.
@@ -86,6 +86,15 @@ struct DirectoryState {
     // Needs a lock, because each stream has a task. Held for one lookup.
     /// Signal for each peer that it has opened a stream to this member.
     calls: Mutex<BTreeMap<u64, watch::Sender<()>>>,
+}
+
+/// Open stream of messages to a peer.
+#[derive(Debug)]
+struct Link {
+    since: Instant,
+    url: String,
+    /// Address to which the URL has led. A unix socket has none.
+    address: Option<SocketAddr>,
 }
 
 #[derive(Debug)]
@@ -385,7 +394,17 @@ impl Directory {
 
     /// Returns for how long the stream to a peer has been open, or `None` if it is not.
     pub fn connected_for(&self, peer: u64) -> Option<Duration> {
-        self.shared.links.lock().get(&peer).map(Instant::elapsed)
+        self.shared.links.lock().get(&peer).map(|link| link.since.elapsed())
+    }
+
+    /// Returns the address of a peer, if the stream to it is open at this URL.
+    pub(super) fn link_address(&self, peer: u64, url: &str) -> Option<SocketAddr> {
+        self.shared.links.lock().get(&peer).filter(|link| link.url == url)?.address
+    }
+
+    /// Records the address of the present connection of an open stream.
+    pub(super) fn set_link_address(&self, peer: u64, address: Option<SocketAddr>) {
+        self.shared.links.lock().entry(peer).and_modify(|link| link.address = address);
     }
 
     /// Records the URL at which a peer has accepted the stream of messages, or the stream's end.
@@ -395,7 +414,8 @@ impl Directory {
             self.shared.links.lock().remove(&peer);
             return self.review_former_url(&mut sources);
         };
-        self.shared.links.lock().insert(peer, Instant::now());
+        let link = Link { since: Instant::now(), url: url.to_owned(), address: None };
+        self.shared.links.lock().insert(peer, link);
         // Guesses would only delay later attempts to connect.
         sources.forget_reported_url(peer);
         let address = sources.address(peer);

@@ -156,7 +156,10 @@ impl IntoResponse for Refusal {
     fn into_response(self) -> Response {
         let cluster = self.cluster_id.map(|id| AppendHeaders([(CLUSTER, id.to_string())]));
         let known = self.known.map(|known| AppendHeaders([durable_state_header(&known)]));
-        (self.status, cluster, known, format!("{}\n", self.why)).into_response()
+        // The caller may have meant another member, and looks its name up only for a new connection.
+        let close =
+            (self.status == StatusCode::FORBIDDEN).then_some([(header::CONNECTION, "close")]);
+        (self.status, cluster, known, close, format!("{}\n", self.why)).into_response()
     }
 }
 

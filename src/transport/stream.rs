@@ -239,7 +239,7 @@ impl Lane {
         let context = &self.context;
         let identity = context.directory.identity();
         let (mut request, lapse) =
-            context.client.lasting_stream(url, self.kind.path(), identity, self.peer)?;
+            context.client.lasting_stream(url, None, self.kind.path(), identity, self.peer)?;
         self.lapse = lapse;
         self.presented = context.directory.lineage();
         if let Some(lineage) = self.presented.as_deref() {
@@ -278,6 +278,9 @@ impl Lane {
     ) -> Ended {
         let mut batch = BytesMut::new();
         loop {
+            if self.kind == StreamKind::Messages {
+                self.context.directory.set_link_address(self.peer, response.remote_addr());
+            }
             match self.feed(url, frames, response, &mut batch).await {
                 Ended::LineageGrew => {}
                 ended => return ended,
@@ -323,9 +326,7 @@ impl Lane {
                     None => break Ended::Drained,
                 },
                 permit = frames.reserve(), if !batch.is_empty() => match permit {
-                    Ok(_) if self.presented != self.context.directory.lineage() => {
-                        break Ended::LineageGrew;
-                    }
+                    Ok(_) if self.has_lineage_grown() => break Ended::LineageGrew,
                     Ok(permit) => {
                         self.traffic.sent_bytes.inc_by(batch.len() as u64);
                         permit.send(batch.split().freeze());
@@ -333,6 +334,10 @@ impl Lane {
                     Err(_closed) => return Ended::Broke("the connection broke".to_owned()),
                 },
                 _ = keep_alive.tick() => {
+                    // The next message between followers asks for a vote, and must find the stream open.
+                    if self.has_lineage_grown() {
+                        break Ended::LineageGrew;
+                    }
                     // If the channel is full, the stream is not idle. If it is closed, the
                     // response reports the failure.
                     let _unsent = frames.try_send(frame::KEEP_ALIVE);
@@ -344,6 +349,10 @@ impl Lane {
         drop(frames);
         read_to_end(response).await;
         ended
+    }
+
+    fn has_lineage_grown(&self) -> bool {
+        self.presented != self.context.directory.lineage()
     }
 
     /// Adds a message to the batch, and further queued messages as long as they fit.

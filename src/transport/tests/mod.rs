@@ -3,6 +3,7 @@
 mod calls;
 mod deposing;
 mod forwarding;
+mod host_names;
 mod listening;
 mod refusals;
 mod sharing;
