@@ -402,7 +402,7 @@ impl Directory {
         self.shared.links.lock().get(&peer).filter(|link| link.url == url)?.address
     }
 
-    /// Records the address of the present connection of an open stream.
+    /// Records the address at which the stream to a peer is open.
     pub(super) fn set_link_address(&self, peer: u64, address: Option<SocketAddr>) {
         self.shared.links.lock().entry(peer).and_modify(|link| link.address = address);
     }

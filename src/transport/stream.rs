@@ -1,8 +1,8 @@
 //! Stream of raft messages to one peer, which reconnects after a failure.
 
 use std::{
-    collections::VecDeque, convert::Infallible, error::Error, io, iter, pin::pin, sync::Arc,
-    time::Duration,
+    collections::VecDeque, convert::Infallible, error::Error, io, iter, net::SocketAddr, pin::pin,
+    sync::Arc, time::Duration,
 };
 
 use axum::http::StatusCode;
@@ -204,7 +204,7 @@ impl Lane {
         urls.extend(self.context.directory.peer_urls(self.peer));
         let mut has_restarted = false;
         while let Some(url) = urls.pop_front() {
-            match self.connect(&url).await {
+            match self.connect(&url, None).await {
                 Ok((frames, response)) => return Some((url, frames, response)),
                 Err(failure) => self.refused(&url, &failure),
             }
@@ -231,7 +231,11 @@ impl Lane {
 
     /// Opens the stream. Sends nothing before the peer has accepted it. Otherwise a refusal could
     /// be lost, because the connection is still being written to.
-    async fn connect(&mut self, url: &str) -> Result<(mpsc::Sender<Bytes>, Response), CallError> {
+    async fn connect(
+        &mut self,
+        url: &str,
+        address: Option<SocketAddr>,
+    ) -> Result<(mpsc::Sender<Bytes>, Response), CallError> {
         let (frames, batches) = mpsc::channel::<Bytes>(BATCHES);
         let batches = stream::unfold(batches, |mut batches| async move {
             batches.recv().await.map(|batch| (Ok::<_, Infallible>(batch), batches))
@@ -239,7 +243,7 @@ impl Lane {
         let context = &self.context;
         let identity = context.directory.identity();
         let (mut request, lapse) =
-            context.client.lasting_stream(url, None, self.kind.path(), identity, self.peer)?;
+            context.client.lasting_stream(url, address, self.kind.path(), identity, self.peer)?;
         self.lapse = lapse;
         self.presented = context.directory.lineage();
         if let Some(lineage) = self.presented.as_deref() {
@@ -277,15 +281,17 @@ impl Lane {
         mut response: Response,
     ) -> Ended {
         let mut batch = BytesMut::new();
+        // A stream that works must not come to depend on DNS.
+        let address = response.remote_addr();
+        if self.kind == StreamKind::Messages {
+            self.context.directory.set_link_address(self.peer, address);
+        }
         loop {
-            if self.kind == StreamKind::Messages {
-                self.context.directory.set_link_address(self.peer, response.remote_addr());
-            }
             match self.feed(url, frames, response, &mut batch).await {
                 Ended::LineageGrew => {}
                 ended => return ended,
             }
-            (frames, response) = match self.connect(url).await {
+            (frames, response) = match self.connect(url, address).await {
                 Ok(opened) => opened,
                 Err(failure) => return Ended::Broke(failure.to_string()),
             };

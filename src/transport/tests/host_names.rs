@@ -1,4 +1,4 @@
-//! Tests of the moments at which a peer's host name is looked up: once for each connection.
+//! Tests of the moments at which a peer's host name is looked up.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
