@@ -86,6 +86,15 @@ impl Import {
     }
 }
 
+/// Returns the remedy for a database whose log was not found.
+fn remedy_without_log(database: &Path) -> String {
+    format!(
+        "{CHECK_WAL_DIR} restore the database, which may lack the last writes: \
+         metastore snapshot restore {} --skip-hash-check --data-dir NEW",
+        database.display()
+    )
+}
+
 /// Data directory of etcd, locked against a start of etcd.
 #[derive(Debug)]
 pub struct EtcdDir {
@@ -115,12 +124,7 @@ impl EtcdDir {
             if wal_dir.exists() {
                 return Fatal::new(what, format!("{CHECK_WAL_DIR} {STOP_CLEANLY}"));
             }
-            let remedy = format!(
-                "name it with --wal-dir; if there is none, restore the database, which may lack the \
-                 last writes: metastore snapshot restore {} --skip-hash-check --data-dir NEW",
-                database.display()
-            );
-            Fatal::new(what, remedy)
+            Fatal::new(what, remedy_without_log(&database))
         })?;
         Ok(Self { root: root.to_owned(), database, wal, _lock: lock })
     }
@@ -150,7 +154,7 @@ impl EtcdDir {
                 self.database.display(),
                 contents.applied_index
             );
-            return Err(Fatal::new(what, format!("{CHECK_WAL_DIR} {STOP_CLEANLY}")));
+            return Err(Fatal::new(what, remedy_without_log(&self.database)));
         }
         let unapplied = self.wal.writes_after(contents.applied_index);
         if unapplied > 0 {
