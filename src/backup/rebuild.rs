@@ -102,10 +102,14 @@ impl<'a> Rebuild<'a> {
         for file in &base.files {
             File::open(dir.join(&file.name)).and_then(|it| it.sync_all()).map_err(unwritable)?;
         }
-        if self.purpose == Purpose::Verify {
-            // The checksums of objects cannot show damage that a file had before its upload.
-            let inspected = Image::open(dir).and_then(|image| image.inspect()?.finish());
-            inspected.map_err(|fatal| format!("the base is damaged: {}", fatal.what))?;
+        // The checksums of objects cannot show damage that a file had before its upload.
+        if let Err(fatal) = Image::open(dir).and_then(|image| image.inspect()?.finish()) {
+            let fault = format!("the base is damaged: {}", fatal.what);
+            if self.purpose == Purpose::Verify {
+                return Err(fault.into());
+            }
+            // The leader could read all keys, and older bases often share the file.
+            warn(&format!("{fault}; run `etcdctl defrag` on a member that is restored from it"));
         }
         Ok(sync_directory(dir)?)
     }

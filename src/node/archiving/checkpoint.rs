@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     archive::{Checkpoint, Listed},
     check::Hash,
-    error::{Trouble, Worked},
+    error::{Fatal, Trouble, Worked},
     machine,
     node::{
         check::pace::{Pace, TURN},
@@ -72,7 +72,7 @@ fn list(dir: &Path) -> io::Result<Vec<Listed>> {
     listed.collect()
 }
 
-/// Inspects and hashes a checkpoint at the pace of the consistency check.
+/// Hashes and inspects a checkpoint at the pace of the consistency check.
 fn hash(
     dir: &Path,
     data_dir: &DataDir,
@@ -98,13 +98,17 @@ fn hash(
 
 /// Looks for damage, also in the blocks that a hash does not need. Calls `go_on` between its steps.
 fn inspect(dir: &Path, go_on: &dyn Fn() -> Worked<()>) -> Worked<()> {
-    let image = Image::open(dir)?;
+    // All data were just read for the hash, so the member can go on. It may be the only one.
+    let held_up = |fatal: Fatal| {
+        format!("no base was made: {}; run `etcdctl defrag` on this member", fatal.what)
+    };
+    let image = Image::open(dir).map_err(held_up)?;
     let mut inspection = image.inspect()?;
     let mut bytes = 0;
     while !inspection.is_finished() {
         go_on()?;
         bytes += INSPECTION_STEP_BYTES;
-        inspection.read_to(bytes)?;
+        inspection.read_to(bytes).map_err(held_up)?;
     }
     Ok(())
 }
@@ -180,8 +184,7 @@ mod tests {
         let path = intact.snapshot.dir.join(&table.name);
         let file = File::options().write(true).open(path).unwrap();
         file.write_all_at(b"damage", table.size / 2).unwrap();
-        machine::hash_checkpoint(Image::reader(&intact.snapshot.dir).unwrap(), &|| Worked::Ok(()))
-            .unwrap();
-        assert!(matches!(BaseFiles::make(state, data_dir, 0).await, Err(Trouble::Fatal(_))));
+        let made = BaseFiles::make(state, data_dir, 0).await;
+        assert!(matches!(made, Err(Trouble::Passing(why)) if why.contains("checksum mismatch")));
     }
 }
