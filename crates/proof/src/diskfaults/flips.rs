@@ -173,8 +173,9 @@ pub(super) async fn sent(bench: &mut Bench<'_>) -> Result<()> {
     writers.stop().await?;
     let leader = group.leader().await?;
     let dir = group.member(leader)?.data();
-    let flip = damage::flip(&dir, Victim::StateSst, &mut bench.dice)?;
-    let flip = flip.ok_or_else(|| Failure::failed("the leader has no table"))?;
+    // The leader runs, so it may delete a file or a snapshot that was just listed.
+    let try_flip = async || damage::flip(&dir, Victim::StateSst, &mut bench.dice).ok()?;
+    let flip = eventually("a flipped bit in a table of the leader", try_flip).await?;
     eprintln!("diskfaults: member {leader}: {flip}");
     bench.figures.count("bit flips", 1);
     let outcome = join_damaged(bench, &mut group, &ledger, leader).await;
