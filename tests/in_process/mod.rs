@@ -4,7 +4,7 @@
 // Each test binary uses its own part of this module.
 #![allow(dead_code)]
 
-use std::{net::TcpListener, time::Duration};
+use std::time::Duration;
 
 use metastore::{
     api,
@@ -16,6 +16,7 @@ use metastore::{
     net::listener,
     node::{Handle, Node},
 };
+pub use metastore_harness::testing::free_port;
 use reqwest::{Client, Method};
 use serde_json::Value;
 use slog::{Discard, Logger, o};
@@ -36,11 +37,6 @@ pub struct Member {
     stop: CancellationToken,
     node: Node,
     _dir: TempDir,
-}
-
-pub fn free_port() -> u16 {
-    let socket = TcpListener::bind("127.0.0.1:0").expect("a free port");
-    socket.local_addr().expect("it is bound").port()
 }
 
 /// Returns the configuration of a member of this cluster.
