@@ -11,8 +11,8 @@ use crate::config::{is_https, socket_path, split_url, url_like};
 /// Start of all paths on the peer port. It separates them from the path of a unix socket.
 const ROUTES: &str = "/raft/";
 
-/// Maximum number of cached clients for unix sockets, far more than a cluster has members.
-const MAX_SOCKETS: usize = 64;
+/// Maximum number of cached pools, far more than a cluster has members.
+const MAX_POOLS: usize = 64;
 
 /// HTTP client for peers. Clones share their connections.
 #[derive(Clone)]
@@ -22,9 +22,17 @@ struct DialerState {
     builder: Box<dyn Fn() -> ClientBuilder + Send + Sync>,
     connector: Connector,
     // Locks because several tasks call peers. Held while a pool is replaced, which does no I/O.
-    tcp: Mutex<Pool>,
-    /// Pools by the path of their socket, because a client of reqwest has only one.
-    unix: Mutex<HashMap<String, Pool>>,
+    /// Pool for requests whose host names are looked up.
+    by_name: Mutex<Pool>,
+    /// A pool for each fixed destination, because that is a setting of a whole reqwest client.
+    by_destination: Mutex<HashMap<Destination, Pool>>,
+}
+
+/// Place that a request reaches without a lookup of its host name.
+#[derive(Clone, PartialEq, Eq, Hash)]
+enum Destination {
+    UnixSocket(String),
+    Address { host: String, address: SocketAddr },
 }
 
 /// Connections that calls share. reqwest cannot close a single one, so the whole pool is replaced
@@ -53,83 +61,93 @@ impl Dialer {
         builder: impl Fn() -> ClientBuilder + Send + Sync + 'static,
         connector: Connector,
     ) -> reqwest::Result<Self> {
-        let tcp = Mutex::new(Pool::new(builder(), &connector)?);
+        let by_name = Mutex::new(Pool::new(builder(), &connector)?);
         let builder = Box::new(builder);
-        Ok(Self(Arc::new(DialerState { builder, connector, tcp, unix: Mutex::default() })))
+        let by_destination = Mutex::default();
+        Ok(Self(Arc::new(DialerState { builder, connector, by_name, by_destination })))
     }
 
     pub(crate) fn get(&self, url: String) -> RequestBuilder {
-        self.request(Method::GET, url)
+        self.request(Method::GET, url, None)
     }
 
     pub(crate) fn post(&self, url: String) -> RequestBuilder {
-        self.request(Method::POST, url)
+        self.request(Method::POST, url, None)
     }
 
-    /// Returns a POST that may last long, on a connection of its own. The caller drops it when the
-    /// peer's certificate lapses. An `address` replaces the lookup of the host name; the certificate
-    /// must still be valid for the name.
+    /// Returns a request on a shared connection. An `address` replaces the lookup of the host name;
+    /// the certificate must still be valid for the name.
+    pub(crate) fn request(
+        &self,
+        method: Method,
+        url: String,
+        address: Option<SocketAddr>,
+    ) -> RequestBuilder {
+        // If there is no client for a unix socket, the other one fails the request for its scheme.
+        if let Some((destination, url)) = destination(&url, address)
+            && let Some(client) = self.client_for(&destination)
+        {
+            return client.request(method, url);
+        }
+        let client = self.usable_client(&mut self.0.by_name.lock(), None);
+        client.request(method, url)
+    }
+
+    /// Like [`request`](Self::request), for a POST that may last long, on a connection of its own.
+    /// The caller drops it when the peer's certificate lapses.
     pub(crate) fn post_lasting(
         &self,
         url: String,
         address: Option<SocketAddr>,
     ) -> reqwest::Result<(RequestBuilder, Lapse)> {
-        let (pool, url) = match over_socket(&url) {
-            Some((path, url)) => (self.new_pool(Some(path))?, url),
-            None => {
-                let mut builder = (self.0.builder)();
-                if let Some(address) = address
-                    && let Ok(parsed) = Url::parse(&url)
-                    && let Some(name) = parsed.domain()
-                {
-                    builder = builder.resolve(name, address);
-                }
-                (Pool::new(builder, &self.0.connector)?, url)
-            }
+        let (pool, url) = match destination(&url, address) {
+            Some((destination, url)) => (self.new_pool(Some(&destination))?, url),
+            None => (self.new_pool(None)?, url),
         };
         Ok((pool.client.post(url), pool.lapse))
     }
 
-    fn request(&self, method: Method, url: String) -> RequestBuilder {
-        // If there is no client for a socket, the other one fails the request for its scheme.
-        if let Some((path, url)) = over_socket(&url)
-            && let Some(client) = self.unix_client(path)
-        {
-            return client.request(method, url);
-        }
-        let client = self.usable_client(&mut self.0.tcp.lock(), None);
-        client.request(method, url)
-    }
-
-    fn unix_client(&self, path: &str) -> Option<Client> {
-        let mut pools = self.0.unix.lock();
-        if !pools.contains_key(path) {
-            if pools.len() >= MAX_SOCKETS {
+    fn client_for(&self, destination: &Destination) -> Option<Client> {
+        let mut pools = self.0.by_destination.lock();
+        if !pools.contains_key(destination) {
+            if pools.len() >= MAX_POOLS {
                 pools.clear();
             }
-            pools.insert(path.to_owned(), self.new_pool(Some(path)).ok()?);
+            pools.insert(destination.clone(), self.new_pool(Some(destination)).ok()?);
         }
-        Some(self.usable_client(pools.get_mut(path)?, Some(path)))
+        Some(self.usable_client(pools.get_mut(destination)?, Some(destination)))
     }
 
     /// Returns the client of a pool, after replacing the pool if a certificate has lapsed.
-    fn usable_client(&self, pool: &mut Pool, socket: Option<&str>) -> Client {
+    fn usable_client(&self, pool: &mut Pool, destination: Option<&Destination>) -> Client {
         // Building fails only for its settings, and the same ones have built the old pool.
         if pool.lapse.has_occurred()
-            && let Ok(new) = self.new_pool(socket)
+            && let Ok(new) = self.new_pool(destination)
         {
             *pool = new;
         }
         pool.client.clone()
     }
 
-    fn new_pool(&self, socket: Option<&str>) -> reqwest::Result<Pool> {
-        let builder = match socket {
-            Some(path) => (self.0.builder)().unix_socket(path),
-            None => (self.0.builder)(),
+    fn new_pool(&self, destination: Option<&Destination>) -> reqwest::Result<Pool> {
+        let builder = (self.0.builder)();
+        let builder = match destination {
+            Some(Destination::UnixSocket(path)) => builder.unix_socket(path.as_str()),
+            Some(Destination::Address { host, address }) => builder.resolve(host, *address),
+            None => builder,
         };
         Pool::new(builder, &self.0.connector)
     }
+}
+
+/// Returns the fixed destination of a request, if it has one, and the URL to request there.
+fn destination(url: &str, address: Option<SocketAddr>) -> Option<(Destination, String)> {
+    if let Some((path, url)) = over_socket(url) {
+        return Some((Destination::UnixSocket(path.to_owned()), url));
+    }
+    let address = address?;
+    let host = Url::parse(url).ok()?.domain()?.to_owned();
+    Some((Destination::Address { host, address }, url.to_owned()))
 }
 
 /// Returns the path of the socket and the http or https URL for a request to a unix socket.

@@ -232,6 +232,7 @@ impl Node {
         let lifecycle = Driver::new(&config, disk, recovered, handle.clone(), logger.clone())?;
         let removed = lifecycle.removed.subscribe();
         let client = PeerClient::with_connector(connect_timeout, connector)?;
+        let client = client.sharing_pins_with(&handle.shared.client);
         let parts = Arc::new(Parts {
             handle: handle.clone(),
             clients: clients.clone(),

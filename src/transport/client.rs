@@ -3,11 +3,23 @@
 //! No request is ever sent twice: reqwest's own retries are off, and its connection pool repeats a
 //! request only if no byte of it was written. Streams use HTTP/1.1, so that each has its own
 //! connection and large transfers delay no other stream.
+//!
+//! A call that names its receiver goes to the address of the open stream to that member, if that has
+//! the same URL. So connected members need no DNS, which in Kubernetes needs them to recover. Other
+//! calls ask who is at a URL, and look its host name up.
 
-use std::{error::Error, fmt, net::SocketAddr, time::Duration};
+use std::{
+    collections::HashMap,
+    error::Error,
+    fmt,
+    net::SocketAddr,
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
-use axum::http::{HeaderMap, StatusCode, header::CONNECTION};
+use axum::http::{HeaderMap, Method, StatusCode, header::CONNECTION};
 use bytes::{Bytes, BytesMut};
+use parking_lot::Mutex;
 use prost::Message as _;
 use reqwest::{Client, RequestBuilder, Response, redirect, retry};
 
@@ -50,6 +62,15 @@ const MAX_REFUSAL_BYTES: usize = 512;
 #[derive(Debug, Clone)]
 pub struct PeerClient {
     http: Dialer,
+    // Needs a lock, because each stream has a task. Held for one pass over the peers.
+    pins: Arc<Mutex<HashMap<u64, Weak<AddressPin>>>>,
+}
+
+/// Address to which a peer's URL has led. Calls to that peer use it until the pin is dropped.
+#[derive(Debug)]
+pub(super) struct AddressPin {
+    url: String,
+    address: SocketAddr,
 }
 
 /// Reason why a call got no answer.
@@ -148,7 +169,38 @@ impl PeerClient {
                 "check the limit on open files",
             )
         })?;
-        Ok(Self { http })
+        Ok(Self { http, pins: Arc::default() })
+    }
+
+    /// Returns this client with the pinned addresses of another. It keeps its own connections.
+    pub(crate) fn sharing_pins_with(self, other: &Self) -> Self {
+        Self { pins: Arc::clone(&other.pins), ..self }
+    }
+
+    /// Sends the calls for `peer` at `url` to `address`, for as long as the result is kept.
+    #[must_use]
+    pub(super) fn pin_address(&self, peer: u64, url: &str, address: SocketAddr) -> Arc<AddressPin> {
+        let pin = Arc::new(AddressPin { url: url.to_owned(), address });
+        let mut pins = self.pins.lock();
+        pins.retain(|_, pin| pin.strong_count() > 0);
+        pins.insert(peer, Arc::downgrade(&pin));
+        pin
+    }
+
+    pub(super) fn pinned_address(&self, peer: u64, url: &str) -> Option<SocketAddr> {
+        let pin = self.pins.lock().get(&peer)?.upgrade()?;
+        (pin.url == url).then_some(pin.address)
+    }
+
+    /// Returns a request to the peer `to`, on a shared connection.
+    fn request(&self, method: Method, url: &str, path: &str, to: u64) -> RequestBuilder {
+        self.http.request(method, format!("{url}{path}"), self.pinned_address(to, url))
+    }
+
+    /// Makes one round trip to the peer `to`. Unlike a hello, it uses an open connection.
+    pub(crate) async fn ping(&self, url: &str, to: u64) -> Result<(), CallError> {
+        let request = self.request(Method::GET, url, "/raft/founding", to);
+        answer(request.timeout(QUESTION_TIMEOUT), None).await
     }
 
     /// Returns what the peer knows about the bootstrap of its cluster.
@@ -254,7 +306,7 @@ impl PeerClient {
         durable_state: &DurableState,
         to: u64,
     ) -> Result<Members, CallError> {
-        let request = self.http.get(format!("{url}/raft/members")).timeout(QUESTION_TIMEOUT);
+        let request = self.request(Method::GET, url, "/raft/members", to).timeout(QUESTION_TIMEOUT);
         let request =
             headers::with_durable_state(headers::identify(request, identity, to), durable_state);
         answer(request, Some(identity.cluster_id)).await
@@ -270,7 +322,7 @@ impl PeerClient {
         identity: &Identity,
         to: u64,
     ) -> Result<String, CallError> {
-        let request = self.http.get(format!("{url}/raft/report")).timeout(QUESTION_TIMEOUT);
+        let request = self.request(Method::GET, url, "/raft/report", to).timeout(QUESTION_TIMEOUT);
         answer(headers::identify(request, identity, to), Some(identity.cluster_id)).await
     }
 
@@ -284,7 +336,8 @@ impl PeerClient {
         identity: &Identity,
         to: u64,
     ) -> Result<Progress, CallError> {
-        let request = self.http.get(format!("{url}/raft/progress")).timeout(QUESTION_TIMEOUT);
+        let request =
+            self.request(Method::GET, url, "/raft/progress", to).timeout(QUESTION_TIMEOUT);
         answer(headers::identify(request, identity, to), Some(identity.cluster_id)).await
     }
 
@@ -296,22 +349,21 @@ impl PeerClient {
         identity: &Identity,
         to: u64,
     ) -> RequestBuilder {
-        headers::identify(self.http.post(format!("{url}{path}")), identity, to)
+        headers::identify(self.request(Method::POST, url, path, to), identity, to)
     }
 
     /// Like [`stream`](Self::stream), for a request without a time limit. The caller drops it when
-    /// the peer's certificate lapses. With an `address`, the URL's host name is not looked up.
+    /// the peer's certificate lapses.
     pub(super) fn lasting_stream(
         &self,
         url: &str,
-        address: Option<SocketAddr>,
         path: &str,
         identity: &Identity,
         to: u64,
     ) -> Result<(RequestBuilder, Lapse), CallError> {
         let (request, lapse) = self
             .http
-            .post_lasting(format!("{url}{path}"), address)
+            .post_lasting(format!("{url}{path}"), self.pinned_address(to, url))
             .map_err(|error| CallError::NotConnected(causes(&error)))?;
         Ok((headers::identify(request, identity, to), lapse))
     }

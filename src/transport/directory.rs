@@ -18,7 +18,6 @@ mod tests;
 
 use std::{
     collections::BTreeMap,
-    net::SocketAddr,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -70,7 +69,8 @@ struct DirectoryState {
     merged: watch::Sender<Arc<Members>>,
     // Needs a lock, because each stream has a task. Held for one lookup, and never while `sources`
     // is being locked.
-    links: Mutex<BTreeMap<u64, Link>>,
+    /// Time since which the stream of messages to a peer is open.
+    links: Mutex<BTreeMap<u64, Instant>>,
     /// Notified when the result of `known_urls` may have changed.
     learned: Notify,
     /// Whether this member must listen at its former URL too.
@@ -86,15 +86,6 @@ struct DirectoryState {
     // Needs a lock, because each stream has a task. Held for one lookup.
     /// Signal for each peer that it has opened a stream to this member.
     calls: Mutex<BTreeMap<u64, watch::Sender<()>>>,
-}
-
-/// Open stream of messages to a peer.
-#[derive(Debug)]
-struct Link {
-    since: Instant,
-    url: String,
-    /// Address to which the URL has led. A unix socket has none.
-    address: Option<SocketAddr>,
 }
 
 #[derive(Debug)]
@@ -394,17 +385,7 @@ impl Directory {
 
     /// Returns for how long the stream to a peer has been open, or `None` if it is not.
     pub fn connected_for(&self, peer: u64) -> Option<Duration> {
-        self.shared.links.lock().get(&peer).map(|link| link.since.elapsed())
-    }
-
-    /// Returns the address of a peer, if the stream to it is open at this URL.
-    pub(super) fn link_address(&self, peer: u64, url: &str) -> Option<SocketAddr> {
-        self.shared.links.lock().get(&peer).filter(|link| link.url == url)?.address
-    }
-
-    /// Records the address at which the stream to a peer is open.
-    pub(super) fn set_link_address(&self, peer: u64, address: Option<SocketAddr>) {
-        self.shared.links.lock().entry(peer).and_modify(|link| link.address = address);
+        self.shared.links.lock().get(&peer).map(Instant::elapsed)
     }
 
     /// Records the URL at which a peer has accepted the stream of messages, or the stream's end.
@@ -414,8 +395,7 @@ impl Directory {
             self.shared.links.lock().remove(&peer);
             return self.review_former_url(&mut sources);
         };
-        let link = Link { since: Instant::now(), url: url.to_owned(), address: None };
-        self.shared.links.lock().insert(peer, link);
+        self.shared.links.lock().insert(peer, Instant::now());
         // Guesses would only delay later attempts to connect.
         sources.forget_reported_url(peer);
         let address = sources.address(peer);

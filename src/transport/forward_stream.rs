@@ -172,10 +172,7 @@ impl Connection {
         let batches = stream::poll_fn(move |cx| batches.poll_recv(cx));
         let body = reqwest::Body::wrap_stream(with_keep_alives(batches, leader.election_timeout));
         let identity = leader.directory.identity();
-        // A new leader must take writes while DNS is down: in Kubernetes, DNS needs them to recover.
-        let address = leader.directory.link_address(leader.id, &url);
-        let (request, lapse) =
-            leader.client.lasting_stream(&url, address, PATH, identity, leader.id)?;
+        let (request, lapse) = leader.client.lasting_stream(&url, PATH, identity, leader.id)?;
         let response = request.body(body).send().await.map_err(|it| client::call_error(&it))?;
         client::understood(&response)?;
         if response.status() != StatusCode::OK {

@@ -1,14 +1,14 @@
 //! Stream of raft messages to one peer, which reconnects after a failure.
 
 use std::{
-    collections::VecDeque, convert::Infallible, error::Error, io, iter, net::SocketAddr, pin::pin,
-    sync::Arc, time::Duration,
+    collections::VecDeque, convert::Infallible, error::Error, io, iter, pin::pin, sync::Arc,
+    time::Duration,
 };
 
 use axum::http::StatusCode;
 use bytes::{Bytes, BytesMut};
 use futures_util::stream;
-use reqwest::{Body, Response};
+use reqwest::{Body, Client, Response};
 use slog::{Logger, error, info, warn};
 use tokio::{
     sync::{mpsc, watch},
@@ -108,6 +108,9 @@ pub(super) struct Lane {
     presented: Option<Arc<str>>,
     /// Signal that the certificate with which the peer accepted the stream is no longer valid.
     lapse: Lapse,
+    /// Pool that keeps the last stream's connection open until the next stream is accepted. Meanwhile
+    /// the peer needs no DNS to check this member's certificate (`net/tls/address.rs`).
+    pool: Option<Client>,
 }
 
 /// Reason why a connection ended.
@@ -146,6 +149,7 @@ impl Lane {
             said: None,
             presented: None,
             lapse: Lapse::default(),
+            pool: None,
         }
     }
 
@@ -204,7 +208,7 @@ impl Lane {
         urls.extend(self.context.directory.peer_urls(self.peer));
         let mut has_restarted = false;
         while let Some(url) = urls.pop_front() {
-            match self.connect(&url, None).await {
+            match self.connect(&url).await {
                 Ok((frames, response)) => return Some((url, frames, response)),
                 Err(failure) => self.refused(&url, &failure),
             }
@@ -231,11 +235,7 @@ impl Lane {
 
     /// Opens the stream. Sends nothing before the peer has accepted it. Otherwise a refusal could
     /// be lost, because the connection is still being written to.
-    async fn connect(
-        &mut self,
-        url: &str,
-        address: Option<SocketAddr>,
-    ) -> Result<(mpsc::Sender<Bytes>, Response), CallError> {
+    async fn connect(&mut self, url: &str) -> Result<(mpsc::Sender<Bytes>, Response), CallError> {
         let (frames, batches) = mpsc::channel::<Bytes>(BATCHES);
         let batches = stream::unfold(batches, |mut batches| async move {
             batches.recv().await.map(|batch| (Ok::<_, Infallible>(batch), batches))
@@ -243,7 +243,7 @@ impl Lane {
         let context = &self.context;
         let identity = context.directory.identity();
         let (mut request, lapse) =
-            context.client.lasting_stream(url, address, self.kind.path(), identity, self.peer)?;
+            context.client.lasting_stream(url, self.kind.path(), identity, self.peer)?;
         self.lapse = lapse;
         self.presented = context.directory.lineage();
         if let Some(lineage) = self.presented.as_deref() {
@@ -254,9 +254,10 @@ impl Lane {
         let request = request.header(headers::TO_URL, url);
         let request = headers::with_durable_state(request, &context.directory.durable_state());
         let request = headers::with_urls(request, context.directory.announced_urls());
-        let request = request.body(Body::wrap_stream(batches));
+        let (pool, request) = request.body(Body::wrap_stream(batches)).build_split();
+        let request = request.map_err(|error| client::call_error(&error))?;
         let exchange = async {
-            let response = request.send().await.map_err(|error| {
+            let response = pool.execute(request).await.map_err(|error| {
                 self.is_port_closed |= is_port_closed(&error);
                 client::call_error(&error)
             })?;
@@ -270,6 +271,7 @@ impl Lane {
         let response = time::timeout(silence, exchange)
             .await
             .unwrap_or_else(|_| Err(CallError::Failed(format!("no answer for {silence:?}"))))?;
+        self.pool = Some(pool);
         Ok((frames, response))
     }
 
@@ -281,17 +283,15 @@ impl Lane {
         mut response: Response,
     ) -> Ended {
         let mut batch = BytesMut::new();
-        // A stream that works must not come to depend on DNS.
-        let address = response.remote_addr();
-        if self.kind == StreamKind::Messages {
-            self.context.directory.set_link_address(self.peer, address);
-        }
+        // The stream with the heartbeats shows that the peer is still at this address.
+        let address = response.remote_addr().filter(|_| self.kind == StreamKind::Messages);
+        let _pin = address.map(|address| self.context.client.pin_address(self.peer, url, address));
         loop {
             match self.feed(url, frames, response, &mut batch).await {
                 Ended::LineageGrew => {}
                 ended => return ended,
             }
-            (frames, response) = match self.connect(url, address).await {
+            (frames, response) = match self.connect(url).await {
                 Ok(opened) => opened,
                 Err(failure) => return Ended::Broke(failure.to_string()),
             };

@@ -31,7 +31,7 @@ impl Parts {
                 let traffic = running.directory.traffic(id);
                 async move {
                     let begun = Instant::now();
-                    if traffic.is_connected() && self.client.hello(&url).await.is_ok() {
+                    if traffic.is_connected() && self.client.ping(&url, id).await.is_ok() {
                         traffic.round_trip_seconds.observe(begun.elapsed().as_secs_f64());
                     }
                 }

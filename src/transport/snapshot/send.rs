@@ -123,7 +123,7 @@ async fn send_within(
     let planning = tokio::task::spawn_blocking(move || Plan::new(transfer, &offered));
     let plan = planning.await.map_err(io::Error::other)??;
     let path = if plan.kept.is_empty() { PATH } else { REST_PATH };
-    let (request, lapse) = client.lasting_stream(&url, None, path, &identity, to)?;
+    let (request, lapse) = client.lasting_stream(&url, path, &identity, to)?;
     let (buffers, mut body) = mpsc::channel::<io::Result<Bytes>>(BUFFERS);
     let steps = Arc::new(AtomicU64::new(0));
     let progress = Arc::clone(&steps);

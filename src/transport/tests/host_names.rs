@@ -5,8 +5,15 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use metastore_harness::testing::eventually;
 use tokio::{io::copy_bidirectional, net::TcpStream};
 
-use super::{forwarding::command, *};
-use crate::transport::CallError;
+use super::{
+    forwarding::command,
+    snapshots::{image, transfer_of},
+    *,
+};
+use crate::transport::{
+    CallError,
+    snapshot::{self, Transfer},
+};
 
 /// Starts a proxy for a member. Returns its URL, and the number of its connections so far.
 fn counting_proxy(node: &Node) -> (String, Arc<AtomicUsize>) {
@@ -50,28 +57,51 @@ async fn a_connection_to_the_wrong_member_is_not_used_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_link_has_its_address_only_for_its_url_and_while_it_is_open() {
+async fn an_address_is_pinned_for_one_peer_and_url_while_the_stream_is_open() {
     let (one, mut two) = pair();
-    let _outboxes = one.outboxes();
-    let address = eventually("a link", async || one.directory.link_address(2, &two.url)).await;
+    let client = client();
+    let _outboxes = one.outboxes_with(client.clone());
+    let address = eventually("a stream", async || client.pinned_address(2, &two.url)).await;
     assert_eq!(format!("http://{address}"), two.url);
-    assert_eq!(one.directory.link_address(2, &one.url), None);
+    assert_eq!(client.pinned_address(2, &one.url), None);
+    assert_eq!(client.pinned_address(3, &two.url), None);
     two.stop().await;
-    let is_forgotten = async || one.directory.link_address(2, &two.url).is_none().then_some(());
-    eventually("the end of the link", is_forgotten).await;
+    let is_forgotten = async || client.pinned_address(2, &two.url).is_none().then_some(());
+    eventually("the end of the stream", is_forgotten).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn commands_are_forwarded_to_the_address_of_the_link() {
-    let (_one, two) = pair();
+async fn every_kind_of_traffic_goes_to_the_pinned_address() {
+    let (one, two) = pair();
     // This name has no address anywhere (RFC 6761).
     let url = format!("http://two.invalid:{}", two.port);
+    let client = client();
+    let _pin = client.pin_address(2, &url, ([127, 0, 0, 1], two.port).into());
+
+    client.members(&url, &identity(1), &DurableState::default(), 2).await.expect("the members");
+    let image = image();
+    let transfer = Transfer { url: url.clone(), ..transfer_of(&one, &two, image.path()) };
+    snapshot::send(&client, transfer).await.expect("a confirmed snapshot");
     let directory = Directory::new(identity(1), members(&[(2, &url)], &[]));
-    directory.set_link(2, Some(&url));
-    directory.set_link_address(2, Some(([127, 0, 0, 1], two.port).into()));
-    let forwarder = Forwarder::new(2, client(), directory, TIMEOUT);
+    let forwarder = Forwarder::new(2, client, directory, TIMEOUT);
     let forward = async || forwarder.forward(command(7), TIMEOUT).await.ok();
-    assert_eq!(eventually("an answer", forward).await, echo(&command(7)));
+    assert_eq!(eventually("an answer on a stream", forward).await, echo(&command(7)));
+    forwarder.forward(ForwardRequest::default(), TIMEOUT).await.expect("an answer to a call");
+}
+
+/// The metric of round trips must not measure handshakes.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_ping_uses_an_open_connection() {
+    let (_one, two) = pair();
+    let (url, connections) = counting_proxy(&two);
+    let client = client();
+    // A connection returns to its pool shortly after its answer, so one ping may miss it.
+    eventually("a ping without a new connection", async || {
+        let before = connections.load(Ordering::SeqCst);
+        client.ping(&url, 2).await.expect("an answer");
+        (connections.load(Ordering::SeqCst) == before).then_some(())
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -275,11 +275,15 @@ impl Node {
     }
 
     fn outboxes(&self) -> Outboxes {
+        self.outboxes_with(client())
+    }
+
+    fn outboxes_with(&self, client: PeerClient) -> Outboxes {
         let service = Arc::clone(&self.service);
         Outboxes::start(
             self.directory.clone(),
             self.inbox.clone(),
-            client(),
+            client,
             TIMING,
             Arc::new(move |why| service.dismissed(why)),
             self.shutdown.clone(),

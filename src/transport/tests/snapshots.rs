@@ -39,7 +39,7 @@ fn content(name: &str, size: usize) -> Vec<u8> {
     name.bytes().cycle().take(size).collect()
 }
 
-fn image() -> tempfile::TempDir {
+pub(super) fn image() -> tempfile::TempDir {
     let dir = tempfile::tempdir().expect("a directory");
     for (name, size) in FILES {
         fs::write(dir.path().join(name), content(name, size)).expect("writable");
@@ -79,7 +79,7 @@ async fn send_inspected(
     snapshot::send(&client(), transfer).await
 }
 
-fn transfer_of(from: &Node, to: &Node, dir: &Path) -> Transfer {
+pub(super) fn transfer_of(from: &Node, to: &Node, dir: &Path) -> Transfer {
     Transfer {
         url: to.url.clone(),
         identity: identity(from.id),
