@@ -328,7 +328,8 @@ impl<S: Service> Server<S> {
         giving_way(move || busy.is_shared(), async move {
             let from = client.from;
             let accepted = accept(&acceptor, client, &connection, &shutdown, &reports.logger).await;
-            let Some(Accepted { socket, identity, plain, lapse }) = accepted else { return };
+            let Some(accepted) = accepted else { return };
+            let Accepted { socket, identity, plain, lapse, address_proof: _held } = accepted;
             let successor = Successor::default();
             let (kept, next) = (Arc::clone(&connection), successor.clone());
             let service = Answers::new(kept, service, next, Origin(from), identity);

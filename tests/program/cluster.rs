@@ -2,7 +2,7 @@
 //!
 //! Almost every test ends with the same check: all live replicas hold the same state.
 
-mod addresses;
+pub mod addresses;
 mod corruption;
 mod deletions;
 pub mod doubt;

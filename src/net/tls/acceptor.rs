@@ -3,6 +3,7 @@
 use std::{io, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
 use metastore_x509::{Certificate, Chain, Usage};
+use rustls::pki_types::CertificateDer;
 use slog::{Logger, debug, info, warn};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -12,8 +13,15 @@ use tokio::{
 use tokio_rustls::LazyConfigAcceptor;
 
 use super::{
-    address, connector::Connector, credentials::Credentials, lapse::Lapse, monitor,
-    reasons::explain, self_made, settings::ServerSettings, socket::Socket,
+    address::{AddressProof, AddressProofs},
+    connector::Connector,
+    credentials::Credentials,
+    lapse::Lapse,
+    monitor,
+    reasons::explain,
+    self_made,
+    settings::ServerSettings,
+    socket::Socket,
 };
 use crate::{
     config::{Config, Security, Side, TlsPort},
@@ -58,6 +66,7 @@ struct Tls {
     /// Whether the common name of a certificate is a user.
     names_users: bool,
     checks_addresses: bool,
+    address_proofs: AddressProofs,
     /// Whether the certificates of clients are refused: see [`check_member`].
     refuses_clients: bool,
 }
@@ -71,11 +80,19 @@ pub(crate) struct Accepted {
     pub(crate) plain: Option<watch::Receiver<bool>>,
     /// Signal that the client's certificate is no longer valid; `None` if it has shown none.
     pub(crate) lapse: Option<Lapse>,
+    /// Proof that the listener keeps while the connection is open; `None` if no address was checked.
+    pub(crate) address_proof: Option<Arc<AddressProof>>,
 }
 
 impl Accepted {
     fn without_tls(stream: Stream, plain: Option<watch::Receiver<bool>>) -> Self {
-        Self { socket: Socket::Plain(stream), identity: None, plain, lapse: None }
+        Self {
+            socket: Socket::Plain(stream),
+            identity: None,
+            plain,
+            lapse: None,
+            address_proof: None,
+        }
     }
 }
 
@@ -144,6 +161,7 @@ impl Acceptor {
             settings,
             names_users: port.side == Side::Client && port.client_cert_auth,
             checks_addresses: port.side == Side::Peer && !port.skip_address_check,
+            address_proofs: AddressProofs::default(),
             refuses_clients: port.side == Side::Peer && port.allowed_common_names.is_empty(),
         });
         if tls.is_some() {
@@ -257,10 +275,12 @@ impl Acceptor {
         let presented = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
         let mut identity = TlsIdentity::default();
         let mut lapse = None;
+        let mut address_proof = None;
         if let Some((leaf, intermediates)) = presented.split_first() {
             let chain = Chain::parse(leaf, intermediates)
                 .map_err(|refusal| Rejection::new(refusal.to_string()))?;
-            let checked = tls.check(&chain.leaf, from).await;
+            let checked =
+                tls.check(leaf, &chain.leaf, from).await.map(|proof| address_proof = proof);
             if let Err(error) = checked.and_then(|()| credentials.check_revoked(&chain)) {
                 // The client may be gone already.
                 let _unheard = stream.shutdown().await;
@@ -273,7 +293,7 @@ impl Acceptor {
             credentials.open.register(Usage::Client, presented, lapse.insert(Lapse::default()));
         }
         let socket = Socket::Tls(Box::new(stream));
-        Ok(Accepted { socket, identity: Some(identity), plain: None, lapse })
+        Ok(Accepted { socket, identity: Some(identity), plain: None, lapse, address_proof })
     }
 
     /// Logs that a client began a TLS handshake at a listener without TLS.
@@ -310,15 +330,16 @@ impl Tls {
     /// Checks what the handshake itself does not: that a peer is a member, and its address.
     async fn check(
         &self,
+        encoded: &CertificateDer<'static>,
         certificate: &Certificate,
         from: Option<SocketAddr>,
-    ) -> Result<(), String> {
+    ) -> Result<Option<Arc<AddressProof>>, String> {
         if self.refuses_clients {
             check_member(certificate)?;
         }
-        let Some(from) = from.filter(|_| self.checks_addresses) else { return Ok(()) };
+        let Some(from) = from.filter(|_| self.checks_addresses) else { return Ok(None) };
         let address = from.ip().to_canonical();
-        address::check(&certificate.addresses(), certificate.dns_names(), address).await
+        self.address_proofs.prove(encoded, certificate, address).await.map(Some)
     }
 }
 

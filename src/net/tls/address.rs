@@ -1,22 +1,63 @@
 //! Compares the address of a connecting peer with its certificate, as etcd does (`checkCertSAN` in
 //! its `client/pkg/transport/listener_tls.go`).
+//!
+//! The comparison holds for the life of a connection, in etcd too. So it also holds for further
+//! connections with the same certificate and address, which admits nobody who is not connected
+//! already. Unlike etcd's members, these open new connections for each leader, and would otherwise
+//! need DNS for a failover.
 
-use std::net::IpAddr;
+use std::{
+    collections::HashMap,
+    net::IpAddr,
+    sync::{Arc, Weak},
+};
 
+use metastore_x509::Certificate;
+use parking_lot::Mutex;
+use rustls::pki_types::CertificateDer;
 use tokio::net::lookup_host;
 
 use super::reverse_lookup::has_name;
+
+/// Proof that a certificate may be used from an address. Each connection with both holds it.
+pub(crate) struct AddressProof;
+
+/// Proofs that open connections hold.
+#[derive(Default)]
+// Needs a lock, because every connection has a task. Never held during a lookup.
+pub(super) struct AddressProofs(
+    Mutex<HashMap<(CertificateDer<'static>, IpAddr), Weak<AddressProof>>>,
+);
+
+impl AddressProofs {
+    /// Returns the proof of an open connection, or else [`check`]s the address.
+    pub(super) async fn prove(
+        &self,
+        encoded: &CertificateDer<'static>,
+        certificate: &Certificate,
+        address: IpAddr,
+    ) -> Result<Arc<AddressProof>, String> {
+        let caller = (encoded.clone(), address);
+        if let Some(proof) = self.0.lock().get(&caller).and_then(Weak::upgrade) {
+            return Ok(proof);
+        }
+        check(&certificate.addresses(), certificate.dns_names(), address).await?;
+        let mut proofs = self.0.lock();
+        proofs.retain(|_, proof| proof.strong_count() > 0);
+        // Another connection may have been checked meanwhile, and may last longer.
+        let shared = proofs.entry(caller).or_default();
+        let proof = shared.upgrade().unwrap_or_else(|| Arc::new(AddressProof));
+        *shared = Arc::downgrade(&proof);
+        Ok(proof)
+    }
+}
 
 /// Checks that a peer may connect from this address: its certificate names the address, or a host
 /// name of it, or neither addresses nor host names.
 ///
 /// # Errors
 /// Returns the reason, as Go words it.
-pub(super) async fn check(
-    addresses: &[IpAddr],
-    dns_names: &[String],
-    address: IpAddr,
-) -> Result<(), String> {
+async fn check(addresses: &[IpAddr], dns_names: &[String], address: IpAddr) -> Result<(), String> {
     if (addresses.is_empty() && dns_names.is_empty()) || addresses.contains(&address) {
         return Ok(());
     }
@@ -60,6 +101,26 @@ mod tests {
         let other = check(&[elsewhere], &[], here).await;
         let told = "x509: certificate is valid for 10.0.0.1, not 127.0.0.1";
         assert_eq!(other, Err(told.to_owned()));
+    }
+
+    #[tokio::test]
+    async fn a_proof_covers_one_certificate_at_one_address_while_it_is_held() {
+        let here = IpAddr::from([127, 0, 0, 1]);
+        let elsewhere = IpAddr::from([10, 0, 0, 1]);
+        let [own, other] = [here, elsewhere].map(|address| {
+            rcgen::generate_simple_self_signed([address.to_string()]).unwrap().cert.der().clone()
+        });
+        let proofs = AddressProofs::default();
+        let prove = async |encoded: &CertificateDer<'static>, address| {
+            proofs.prove(encoded, &Certificate::parse(encoded).unwrap(), address).await
+        };
+        let proof = prove(&own, here).await.unwrap();
+        assert!(Arc::ptr_eq(&proof, &prove(&own, here).await.unwrap()));
+        assert!(prove(&own, elsewhere).await.is_err());
+        assert!(prove(&other, here).await.is_err());
+        drop(proof);
+        prove(&other, elsewhere).await.unwrap();
+        assert!(!proofs.0.lock().contains_key(&(own, here)));
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use std::{
     fs,
     net::{IpAddr, SocketAddr, TcpListener, TcpStream},
-    path::PathBuf,
+    path::{Path, PathBuf},
     process::Command,
     time::Duration,
 };
@@ -333,13 +333,14 @@ async fn member_moves_to_an_address_that_another_member_is_still_listed_at() {
 
 /// Gives the node an `/etc/hosts` with these lines as its only source of host names. Returns the
 /// path of that file, or `None` if this user cannot create a mount namespace.
-fn with_hosts(node: &mut Node, home: &Cluster, lines: &str) -> Option<PathBuf> {
+pub fn with_hosts(node: &mut Node, dir: &Path, lines: &str) -> Option<PathBuf> {
     let can_mount = Command::new("unshare").args(["--mount", "true"]).output();
     if !can_mount.is_ok_and(|output| output.status.success()) {
         skipped("names of one's own", "this user cannot have a mount namespace");
         return None;
     }
-    let (hosts, switch) = (home.dir().join("hosts"), home.dir().join("nsswitch.conf"));
+    let hosts = dir.join(format!("hosts-{}", node.id));
+    let switch = dir.join(format!("nsswitch-{}.conf", node.id));
     fs::write(&hosts, lines).expect("write the hosts");
     fs::write(&switch, "hosts: files\n").expect("write the switch");
     node.replace_file(hosts.clone(), "/etc/hosts");
@@ -351,7 +352,7 @@ fn with_hosts(node: &mut Node, home: &Cluster, lines: &str) -> Option<PathBuf> {
 async fn member_waits_until_its_own_host_name_resolves() {
     let home = Cluster::new(0);
     let mut node = Node::new(1, home.dir());
-    let Some(hosts) = with_hosts(&mut node, &home, "127.0.0.1 localhost\n") else { return };
+    let Some(hosts) = with_hosts(&mut node, home.dir(), "127.0.0.1 localhost\n") else { return };
     node.set("--cluster", format!("http://store-1:{}", node.peer_port));
     for _first_start_and_next in 0..2 {
         fs::write(&hosts, "127.0.0.1 localhost\n").expect("take the name away");
@@ -389,7 +390,7 @@ async fn localhost_listens_on_its_ipv4_and_ipv6_addresses() {
     let home = Cluster::new(0);
     let mut node = Node::new(1, home.dir());
     let lines = "::1 localhost\n127.0.0.1 localhost\n127.0.0.1 localhost\n";
-    if with_hosts(&mut node, &home, lines).is_none() {
+    if with_hosts(&mut node, home.dir(), lines).is_none() {
         return;
     }
     node.set("--host", "localhost");
