@@ -152,7 +152,7 @@ impl Source {
         prefix: &[u8],
         take: &mut dyn FnMut(PairRef<'_>) -> bool,
     ) -> Result<Report, Fatal> {
-        let rebuild = Rebuild::plan(self, to, Purpose::Restore)?;
+        let rebuild = Rebuild::plan(self, to, Purpose::Export)?;
         let (key, range_end) = prefix_range(&prefix.to_vec().into());
         let request = RangeRequest { key, range_end, ..RangeRequest::default() };
         let mut keys = 0;

@@ -29,6 +29,8 @@ const MAX_AHEAD_MS: u64 = 1_000;
 pub(super) enum Purpose {
     /// Gets the state, from an older base if the nearest is damaged.
     Restore,
+    /// Like a restore, but only reads keys, so that damage elsewhere does not matter.
+    Export,
     /// Fails at any fault, and compares the hashes.
     Verify,
 }
@@ -75,7 +77,7 @@ impl<'a> Rebuild<'a> {
             }
             match self.download_base(base, dir) {
                 Ok(()) => return Ok(base),
-                Err(Trouble::Passing(fault)) if self.purpose == Purpose::Restore => {
+                Err(Trouble::Passing(fault)) if self.purpose != Purpose::Verify => {
                     first_fault.get_or_insert(fault);
                     fs::remove_dir_all(dir).map_err(|cause| unwritable(dir, &cause))?;
                 }
@@ -102,14 +104,8 @@ impl<'a> Rebuild<'a> {
         for file in &base.files {
             File::open(dir.join(&file.name)).and_then(|it| it.sync_all()).map_err(unwritable)?;
         }
-        // The checksums of objects cannot show damage that a file had before its upload.
-        if let Err(fatal) = Image::open(dir).and_then(|image| image.inspect()?.finish()) {
-            let fault = format!("the base is damaged: {}", fatal.what);
-            if self.purpose == Purpose::Verify {
-                return Err(fault.into());
-            }
-            // The leader could read all keys, and older bases often share the file.
-            warn(&format!("{fault}; run `etcdctl defrag` on a member that is restored from it"));
+        if let Some(warning) = inspect_base(dir, self.purpose)? {
+            warn(&warning);
         }
         Ok(sync_directory(dir)?)
     }
@@ -176,4 +172,57 @@ fn warn(text: &str) {
 
 fn unwritable(dir: &Path, cause: &io::Error) -> Fatal {
     Fatal::new(format!("cannot write to {}: {cause}", dir.display()), "check the free space there")
+}
+
+/// Looks for damage that a file had before its upload, which the checksums of objects cannot show.
+/// Returns a warning if the rebuild goes on in spite of a failure.
+fn inspect_base(dir: &Path, purpose: Purpose) -> Worked<Option<String>> {
+    if purpose == Purpose::Export {
+        return Ok(None);
+    }
+    let Err(fatal) = Image::open(dir).and_then(|image| image.inspect()?.finish()) else {
+        return Ok(None);
+    };
+    let verdict = if fatal.is_damage() { "is damaged" } else { "cannot be inspected" };
+    let fault = format!("the base {verdict}: {}", fatal.what);
+    match purpose {
+        Purpose::Verify => Err(fault.into()),
+        // The leader could read all keys, and older bases often share the file.
+        _ if fatal.is_damage() => {
+            Ok(Some(format!("{fault}; run `etcdctl defrag` on a member that is restored from it")))
+        }
+        _ => Ok(Some(fault)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::FileExt as _;
+
+    use super::*;
+    use crate::storage::{
+        Batch, Engine as _, Family,
+        rocks::{Budget, Kind},
+    };
+
+    #[test]
+    fn a_damaged_base_fails_a_verification_and_warns_a_restore() {
+        let dir = tempfile::tempdir().unwrap();
+        let state =
+            RocksEngine::open(&dir.path().join("db"), Kind::State, &Budget::default()).unwrap();
+        let mut rows = Batch::default();
+        rows.put(Family::Current, b"key".to_vec(), vec![7; 100]);
+        state.write(rows, true).unwrap();
+        let base = dir.path().join("base");
+        state.checkpoint(&base).unwrap();
+        assert_eq!(inspect_base(&base, Purpose::Verify).unwrap(), None);
+
+        let mut files = fs::read_dir(&base).unwrap().map(|file| file.unwrap().path());
+        let table = files.find(|path| path.extension().is_some_and(|kind| kind == "sst")).unwrap();
+        File::options().write(true).open(table).unwrap().write_all_at(b"damage", 4).unwrap();
+        let verified = inspect_base(&base, Purpose::Verify);
+        assert!(matches!(verified, Err(Trouble::Passing(why)) if why.contains("base is damaged")));
+        assert!(inspect_base(&base, Purpose::Restore).unwrap().unwrap().contains("defrag"));
+        assert_eq!(inspect_base(&base, Purpose::Export).unwrap(), None);
+    }
 }

@@ -100,7 +100,8 @@ fn hash(
 fn inspect(dir: &Path, go_on: &dyn Fn() -> Worked<()>) -> Worked<()> {
     // All data were just read for the hash, so the member can go on. It may be the only one.
     let held_up = |fatal: Fatal| {
-        format!("no base was made: {}; run `etcdctl defrag` on this member", fatal.what)
+        let remedy = if fatal.is_damage() { "; run `etcdctl defrag` on this member" } else { "" };
+        format!("no base was made: {}{remedy}", fatal.what)
     };
     let image = Image::open(dir).map_err(held_up)?;
     let mut inspection = image.inspect()?;
