@@ -15,7 +15,7 @@ use metastore::{
 };
 use slog::{Drain, Logger, Never, OwnedKVList, Record, o};
 use tempfile::TempDir;
-use tokio::runtime::Builder;
+use tokio::{runtime::Builder, task::spawn_blocking};
 
 use in_process::{config, free_port};
 
@@ -42,17 +42,20 @@ fn a_founding_that_is_under_way_does_not_undo_the_shutdown() {
     let meeting = Arc::new(Barrier::new(2));
     let logger = Logger::root(HeldFounding(Arc::clone(&meeting)), o!());
     let runtime = Builder::new_multi_thread().enable_all().build().expect("a runtime");
-    let handle = runtime.block_on(async {
-        let node = Node::start(config(1, &cluster, &dir), runtime.handle(), Metrics::new(), logger);
-        let node = node.await.expect("a node that starts");
-        let handle = node.handle();
-        meeting.wait();
+    let node = Node::start(config(1, &cluster, &dir), runtime.handle(), Metrics::new(), logger);
+    let node = runtime.block_on(node).expect("a node that starts");
+    let handle = node.handle();
+    meeting.wait();
+    let stopping = Builder::new_current_thread().enable_time().max_blocking_threads(1).build();
+    stopping.expect("a runtime").block_on(async {
         let mut shutdown = pin!(node.shutdown());
-        let has_ended = shutdown.as_mut().now_or_never().is_some();
+        let mut has_ended = shutdown.as_mut().now_or_never().is_some();
+        // One thread runs all blocking tasks in order. So a shutdown that only joins threads is over.
+        spawn_blocking(|| {}).await.expect("no panic");
+        has_ended = has_ended || shutdown.as_mut().now_or_never().is_some();
         meeting.wait();
         assert!(!has_ended, "the shutdown has not waited for the founding");
         shutdown.await;
-        handle
     });
     // Waits for the task of the founding, also if the shutdown has not.
     drop(runtime);
