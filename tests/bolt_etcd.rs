@@ -9,7 +9,6 @@ use std::{
     collections::BTreeMap,
     fs,
     io::Write,
-    net::TcpListener,
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
 };
@@ -66,8 +65,7 @@ fn etcdctl() -> Command {
 }
 
 fn free_url() -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    format!("http://{}", listener.local_addr().unwrap())
+    format!("http://127.0.0.1:{}", metastore_harness::testing::free_port())
 }
 
 /// Single-member etcd. Dropping it kills the process.

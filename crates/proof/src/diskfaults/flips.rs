@@ -174,7 +174,10 @@ pub(super) async fn sent(bench: &mut Bench<'_>) -> Result<()> {
     let leader = group.leader().await?;
     let dir = group.member(leader)?.data();
     // The leader runs, so it may delete a file or a snapshot that was just listed.
-    let try_flip = async || damage::flip(&dir, Victim::StateSst, &mut bench.dice).ok()?;
+    let try_flip = async || {
+        let flipped = damage::flip(&dir, Victim::StateSst, &mut bench.dice);
+        flipped.inspect_err(|error| eprintln!("diskfaults: member {leader}: {error}")).ok()?
+    };
     let flip = eventually("a flipped bit in a table of the leader", try_flip).await?;
     eprintln!("diskfaults: member {leader}: {flip}");
     bench.figures.count("bit flips", 1);

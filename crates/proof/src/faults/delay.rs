@@ -107,9 +107,7 @@ mod tests {
     #[tokio::test]
     async fn delayed_bytes_arrive_late_and_complete() {
         let target = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-        let place = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-        let listen = place.local_addr().expect("an address");
-        drop(place);
+        let listen = SocketAddr::from(([127, 0, 0, 1], metastore_harness::testing::free_port()));
         let delay = Duration::from_millis(50);
         let to = target.local_addr().expect("an address");
         let proxy = DelayProxy::start(listen, to, delay).await.expect("a proxy");
