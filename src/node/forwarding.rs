@@ -264,6 +264,14 @@ impl Handle {
         Err(Rejected::Unknown(why.to_owned()))
     }
 
+    /// Checks that writes are not known to miss the leader. Reads cannot show that, because they take
+    /// raft's streams, which stay open when new connections are refused.
+    pub(crate) fn check_forwarding(&self) -> Result<(), String> {
+        let Some(forwarder) = self.shared.forwarder.lock().clone() else { return Ok(()) };
+        let Some(why) = forwarder.failure() else { return Ok(()) };
+        Err(format!("writes cannot reach the leader, member {}: {why}", forwarder.leader()))
+    }
+
     /// Forwards a request to the leader.
     pub(super) async fn forward(
         &self,

@@ -262,7 +262,8 @@ impl Handle {
         i64::try_from(shortest).unwrap_or(i64::MAX)
     }
 
-    /// Checks that this member is a voter and that a linearizable read succeeds now.
+    /// Checks that this member is a voter, that a linearizable read succeeds now, and that writes
+    /// can reach the leader.
     ///
     /// # Errors
     /// The reason why this member is not ready, as text for people.
@@ -275,7 +276,7 @@ impl Handle {
             }
             Phase::Running(_) => {
                 match self.read_until(Instant::now() + time_limit, Event::Read).await {
-                    Ok(_) => Ok(()),
+                    Ok(_) => self.check_forwarding(),
                     Err(Rejected::NotApplied(why)) => Err(why),
                     Err(rejected) => Err(rejected.to_string()),
                 }

@@ -69,11 +69,24 @@ const BATCH_ANSWERS: usize = 512;
 /// into a connection that it no longer reads.
 const SILENT_ELECTIONS: u32 = 5;
 
+/// State of a stream's connection.
+#[derive(Debug, Default)]
+enum State {
+    /// There is none, and no reason to doubt that one can be opened.
+    #[default]
+    Closed,
+    Open,
+    /// The last attempt to open one has failed for this reason.
+    Failed(String),
+}
+
 /// Follower's end of the stream to one leader, across all its connections.
 #[derive(Debug)]
 pub(super) struct ForwardStream {
     leader: Arc<Leader>,
     queue: Arc<ForwardQueue>,
+    // Needs a lock, because the task sets it and callers read it. Held for one copy.
+    state: Arc<Mutex<State>>,
     // Needs a lock, because the first caller starts the task. Held for one check.
     task: Mutex<Option<JoinHandle<()>>>,
 }
@@ -81,7 +94,15 @@ pub(super) struct ForwardStream {
 impl ForwardStream {
     /// Returns a stream that is opened for its first request.
     pub fn new(leader: Arc<Leader>) -> Self {
-        Self { leader, queue: Arc::default(), task: Mutex::default() }
+        Self { leader, queue: Arc::default(), state: Arc::default(), task: Mutex::default() }
+    }
+
+    /// Returns why the last attempt to open the stream has failed, if it has.
+    pub fn failure(&self) -> Option<String> {
+        match &*self.state.lock() {
+            State::Failed(why) => Some(why.clone()),
+            State::Closed | State::Open => None,
+        }
     }
 
     /// Fails all queued and all later requests as never sent.
@@ -93,7 +114,7 @@ impl ForwardStream {
     /// counts, and has a limit of its own.
     ///
     /// # Errors
-    /// Returns [`ForwardError::Busy`] if the queue is full or the request did not leave it in time,
+    /// Returns [`ForwardError::Busy`] if the queue is full or an open stream had no room in time,
     /// [`ForwardError::NeverSent`] if the request certainly did not arrive, and
     /// [`ForwardError::Unknown`] otherwise.
     pub async fn forward(&self, request: ForwardRequest, timeout: Duration) -> ForwardResult {
@@ -102,7 +123,7 @@ impl ForwardStream {
         self.start();
         let time_limit = FORWARD_TIMEOUT.min(timeout);
         let told = match time::timeout(time_limit, &mut answered).await {
-            Err(_) if self.queue.withdraw(ticket) => return Err(ForwardError::Busy),
+            Err(_) if self.queue.withdraw(ticket) => return Err(self.why_unsent()),
             Err(_) => time::timeout(timeout.saturating_sub(time_limit), answered).await,
             told => told,
         };
@@ -114,36 +135,59 @@ impl ForwardStream {
         }
     }
 
+    /// Returns the error for a request that has waited too long. Clients stay with a busy member, and
+    /// leave one that cannot reach the leader.
+    fn why_unsent(&self) -> ForwardError {
+        match &*self.state.lock() {
+            State::Open => ForwardError::Busy,
+            State::Closed => ForwardError::NeverSent("it does not answer".to_owned()),
+            State::Failed(why) => ForwardError::NeverSent(why.clone()),
+        }
+    }
+
     /// Starts the task, unless it runs. It shares the runtime of the callers, so that their requests
     /// delay no heartbeat.
     fn start(&self) {
         let mut task = self.task.lock();
         if task.as_ref().is_none_or(JoinHandle::is_finished) {
-            *task = Some(tokio::spawn(run(Arc::clone(&self.leader), Arc::clone(&self.queue))));
+            let leader = Arc::clone(&self.leader);
+            *task =
+                Some(tokio::spawn(run(leader, Arc::clone(&self.queue), Arc::clone(&self.state))));
         }
     }
 }
 
 /// Opens a connection whenever requests wait and there is none, until the leader is deposed.
-async fn run(leader: Arc<Leader>, queue: Arc<ForwardQueue>) {
+async fn run(leader: Arc<Leader>, queue: Arc<ForwardQueue>, state: Arc<Mutex<State>>) {
     let open = || async {
-        queue.filled().await;
+        let has_failed = matches!(*state.lock(), State::Failed(_));
+        tokio::select! {
+            () = queue.filled() => {}
+            // A member that reports a failure may get no request until it has recovered.
+            () = time::sleep(leader.election_timeout / 2), if has_failed => {}
+        }
         let opened = time::timeout(leader.election_timeout * 2, Connection::open(&leader)).await;
         opened.unwrap_or_else(|_| Err(CallError::Failed("it does not answer".to_owned())))
     };
     while let Some(opened) = leader.deposed.run_until_cancelled(open()).await {
         match opened {
-            Ok((mut connection, writer)) => match connection.feed(&queue, writer).await {
-                // In a task of its own, so that the next connection need not wait.
-                Ok(()) => drop(tokio::spawn(connection.drain())),
-                Err(error) => connection.fail(&interrupted(&error)),
-            },
-            Err(error) => {
-                if let CallError::Refused { status, .. } = error
-                    && status == StatusCode::NOT_FOUND.as_u16()
-                {
-                    leader.note_lack_of_streams();
+            Ok((mut connection, writer)) => {
+                *state.lock() = State::Open;
+                match connection.feed(&queue, writer).await {
+                    // In a task of its own, so that the next connection need not wait.
+                    Ok(()) => drop(tokio::spawn(connection.drain())),
+                    Err(error) => connection.fail(&interrupted(&error)),
                 }
+                *state.lock() = State::Closed;
+            }
+            Err(error) => {
+                *state.lock() = match error {
+                    CallError::Refused { status, .. } if status == StatusCode::NOT_FOUND => {
+                        leader.note_lack_of_streams();
+                        State::Closed
+                    }
+                    _ => State::Failed(error.to_string()),
+                };
                 queue.fail(&ForwardError::NeverSent(error.to_string()));
             }
         }

@@ -115,6 +115,11 @@ impl Forwarder {
         self.leader.id
     }
 
+    /// Returns why commands cannot be forwarded, if the last attempt to open their stream has failed.
+    pub fn failure(&self) -> Option<String> {
+        self.commands.failure()
+    }
+
     /// Records that a raft message of the leader's term has arrived from it.
     pub fn note_message(&self) {
         *self.leader.heard.lock() = Instant::now();

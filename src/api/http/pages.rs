@@ -317,14 +317,15 @@ async fn check_health(api: &Api, query: &Query) -> Result<(), String> {
     read.map_err(|why| format!("RANGE ERROR:{why}"))
 }
 
-/// Checks that a linearizable read succeeds. Started as etcd, a member that was added as a learner
-/// passes too, and errors have etcd's texts.
+/// Checks that a linearizable read succeeds, and that writes can reach the leader. Started as etcd, a
+/// member that was added as a learner passes too, and errors have etcd's texts.
 async fn read_linearizably(api: &Api) -> Result<(), String> {
     if !api.is_etcd || api.handle.leadership().cluster_id == 0 || api.handle.is_joining() {
         return api.handle.is_ready().await;
     }
     let read = api.handle.read().await.map(drop);
-    read.map_err(|why| status::rejected(why, api.handle.leadership()).message().to_owned())
+    read.map_err(|why| status::rejected(why, api.handle.leadership()).message().to_owned())?;
+    api.handle.check_forwarding()
 }
 
 /// Checks that this node can read its own state. A node that belongs to no cluster yet passes: it

@@ -223,6 +223,7 @@ async fn a_leader_without_streams_gets_one_call_for_each_command() {
     let told = pass_on(&forwarder, command(1)).await;
     assert!(matches!(told, Err(ForwardError::NeverSent(_))), "{told:?}");
     assert_eq!(pass_on(&forwarder, command(2)).await, Ok(echo(&command(2))));
+    assert_eq!(forwarder.failure(), None);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -235,4 +236,13 @@ async fn a_follower_without_streams_gets_the_answers_of_its_batch_one_by_one() {
     let frame = frames.next().await.expect("a frame").expect("an answer");
     let expected = ForwardAnswer { place: 1, response: Some(echo(&command(5))) };
     assert_eq!(ForwardAnswer::decode(frame), Ok(expected));
+}
+
+#[tokio::test]
+async fn a_command_that_waits_for_a_connection_is_not_taken_for_overload() {
+    let (_never_accepting, _, url) = free_port();
+    let (forwarder, _) = patient(&url);
+    forwarder.note_message();
+    let told = forwarder.forward(command(1), Duration::from_millis(10)).await;
+    assert!(matches!(told, Err(ForwardError::NeverSent(_))), "{told:?}");
 }

@@ -133,3 +133,43 @@ async fn members_connect_with_a_separate_client_certificate() {
         node.unset("--peer-client-key-file");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_follower_that_cannot_forward_is_unhealthy_until_it_can() {
+    let mut cluster = Cluster::new(3);
+    let authority = Authority::new(cluster.dir(), "ca");
+    let list = list(&cluster, "https");
+    for id in 1..=3 {
+        certify(&mut cluster, id, &authority, &authority.issue(&format!("member-{id}"), |_| {}));
+        cluster.node_mut(id).set("--cluster", list.clone());
+    }
+    cluster.start_all().await;
+    // Member 3 has a working stream to each member that has led.
+    for leader in [2, 1] {
+        cluster.lead(leader).await;
+        cluster.http(3).put("key", "value").await;
+    }
+    // Its open connections stay, and its new ones are refused.
+    authority.issue("member-3", |params| {
+        params.subject_alt_names = vec![rcgen::SanType::IpAddress([10, 0, 0, 9].into())];
+    });
+    cluster.lead(2).await;
+    // The read shows that member 3 knows the new leader.
+    assert_eq!(cluster.http(3).get("key").await.as_deref(), Some("value"));
+    let write = cluster.http(3).request(Method::PUT, "/key", "other").await.expect("an answer");
+    assert_eq!(write.status, 503);
+    for page in ["/-/readyz", "/health", "/readyz"] {
+        eventually(page, async || {
+            let reply = cluster.http(3).request(Method::GET, page, "").await.ok()?;
+            (reply.status == 503 && reply.text().contains("writes cannot reach")).then_some(())
+        })
+        .await;
+    }
+    for page in ["/-/livez", "/livez", "/health?serializable=true"] {
+        cluster.http(3).expect(200, Method::GET, page, "").await;
+    }
+
+    // No write arrives to make it try again.
+    authority.issue("member-3", |_| {});
+    cluster.node_mut(3).wait_ready().await;
+}
