@@ -221,7 +221,10 @@ mod tests {
         let table = files.find(|path| path.extension().is_some_and(|kind| kind == "sst")).unwrap();
         File::options().write(true).open(table).unwrap().write_all_at(b"damage", 4).unwrap();
         let verified = inspect_base(&base, Purpose::Verify);
-        assert!(matches!(verified, Err(Trouble::Passing(why)) if why.contains("base is damaged")));
+        assert!(
+            matches!(&verified, Err(Trouble::Passing(why)) if why.contains("base is damaged")),
+            "{verified:?}"
+        );
         assert!(inspect_base(&base, Purpose::Restore).unwrap().unwrap().contains("defrag"));
         assert_eq!(inspect_base(&base, Purpose::Export).unwrap(), None);
     }

@@ -157,6 +157,15 @@ impl Drop for Inner {
     }
 }
 
+/// Returns all column families of a database, RocksDB's default one included.
+fn all_handles(db: &DB, kind: Kind) -> Vec<&ColumnFamily> {
+    let names = kind.families().iter().map(|family| family.name());
+    iter::once(DEFAULT_COLUMN_FAMILY_NAME)
+        .chain(names)
+        .filter_map(|name| db.cf_handle(name))
+        .collect()
+}
+
 impl Inner {
     /// Flushes all earlier writes to table files, and returns once they are there.
     ///
@@ -165,7 +174,7 @@ impl Inner {
     /// flushes until the marker is found in the table files.
     fn persist(&self) -> Result<(), rocksdb::Error> {
         let written = self.db.latest_sequence_number();
-        let handles = self.handles();
+        let handles = all_handles(&self.db, self.kind);
         let mut unlogged = WriteOptions::default();
         unlogged.disable_wal(true);
         while self.persisted()? < written {
@@ -175,13 +184,6 @@ impl Inner {
             self.db.flush_cfs_opt(&handles, &FlushOptions::default())?;
         }
         Ok(())
-    }
-
-    /// Returns all column families, RocksDB's default one included.
-    fn handles(&self) -> Vec<&ColumnFamily> {
-        let names = iter::once(DEFAULT_COLUMN_FAMILY_NAME)
-            .chain(self.kind.families().iter().map(|family| family.name()));
-        names.filter_map(|name| self.db.cf_handle(name)).collect()
     }
 
     /// Returns a sequence number up to which all writes are in table files.

@@ -2,7 +2,7 @@
 
 use std::{
     path::{Path, PathBuf},
-    slice,
+    vec,
 };
 
 use bytes::Bytes;
@@ -12,7 +12,7 @@ use rocksdb::{
 };
 
 use super::{
-    Budget, Kind, fatal, log_files,
+    Budget, Kind, all_handles, fatal, log_files,
     options::{database_options, family_options, table_options},
     read_counter::ReadCounter,
     rows::{Pairs, Rows},
@@ -64,7 +64,7 @@ impl Image {
     }
 
     fn open_for(purpose: Purpose, dir: &Path) -> Result<Self, Fatal> {
-        log_files::check_manifest(dir)?;
+        log_files::check_checkpoint_manifest(dir)?;
         // Uses its own block cache. The table files of a checkpoint are the same files as the live
         // database's, so the shared cache may hold blocks that the disk has lost.
         let budget = &Budget::new(MEMORY_BYTES);
@@ -102,7 +102,7 @@ impl Image {
     /// # Errors
     /// Never. Damage is reported when it is read.
     pub fn inspect(&self) -> Result<Inspection<'_>, Fatal> {
-        let families = Kind::State.families().iter();
+        let families = all_handles(&self.db, Kind::State).into_iter();
         Ok(Inspection { image: self, families, records: None, seen: 0 })
     }
 
@@ -123,12 +123,13 @@ impl Image {
 ///   They are checked when a table is opened, if they are pinned and the read may fill the cache
 ///   (`BlockBasedTable::PrefetchIndexAndFilterBlocks`).
 /// - Blocks below a range tombstone. A scan seeks past them, but a compaction reads them.
+/// - RocksDB's default family, in which each flush reads its marker.
 ///
 /// No read reaches a value in a blob file that a newer one hides, so that stays unverified.
 pub struct Inspection<'a> {
     image: &'a Image,
     /// Families still to be read.
-    families: slice::Iter<'static, Family>,
+    families: vec::IntoIter<&'a ColumnFamily>,
     /// Records of the family that is being read.
     records: Option<DBRawIterator<'a>>,
     /// Bytes that RocksDB has read from the files so far. Garbage in blob files is never read, so an
@@ -158,11 +159,10 @@ impl Inspection<'_> {
                     }
                 },
                 None => {
-                    let Some(&family) = self.families.next() else { break };
+                    let Some(handle) = self.families.next() else { break };
                     let mut options = ReadOptions::default();
                     #[allow(deprecated, reason = "nothing else reads below a range tombstone")]
                     options.set_ignore_range_deletions(true);
-                    let handle = self.image.handle(family);
                     let mut records = self.image.db.raw_iterator_cf_opt(handle, options);
                     records.seek_to_first();
                     self.records = Some(records);
@@ -318,6 +318,74 @@ mod tests {
                 fs::write(&table, intact).unwrap();
             }
         }
+    }
+
+    /// Uses a copy of a checkpoint as its receiver would. Returns the value of `key` in each family.
+    fn receive(image: &Path) -> Result<Vec<Option<Bytes>>, Fatal> {
+        let copy = tempfile::tempdir().unwrap();
+        for file in fs::read_dir(image).unwrap().map(Result::unwrap) {
+            fs::copy(file.path(), copy.path().join(file.file_name())).unwrap();
+        }
+        let engine = RocksEngine::open(copy.path(), Kind::State, &Budget::default())?;
+        engine.compact();
+        engine.write(row_in_each_family("later"), true)?;
+        Kind::State.families().iter().map(|&family| engine.get(family, b"key")).collect()
+    }
+
+    fn row_in_each_family(key: &'static str) -> Batch {
+        let mut batch = Batch::default();
+        for &family in Kind::State.families() {
+            // Large enough for a blob file.
+            batch.put(family, key, vec![7; 100_000]);
+        }
+        batch
+    }
+
+    #[test]
+    fn a_flipped_bit_in_any_file_is_found_or_harmless() {
+        /// Bytes that are tried in each file. With 3,000, that is every byte of these tables.
+        const PLACES: usize = 30;
+        let dir = tempfile::tempdir().unwrap();
+        let engine =
+            RocksEngine::open(&dir.path().join("db"), Kind::State, &Budget::default()).unwrap();
+        engine.write(row_in_each_family("key"), true).unwrap();
+        let image = dir.path().join("image");
+        engine.checkpoint(&image).unwrap();
+        drop(engine);
+        let values = receive(&image).unwrap();
+        let mut missed = Vec::new();
+        for file in fs::read_dir(&image).unwrap().map(|file| file.unwrap().path()) {
+            let intact = fs::read(&file).unwrap();
+            for at in (0..intact.len()).step_by(intact.len() / PLACES + 1) {
+                let mut flipped = intact.clone();
+                flipped[at] ^= 1 << (at % 8);
+                fs::write(&file, flipped).unwrap();
+                if inspect(&image).is_ok() && !receive(&image).is_ok_and(|found| found == values) {
+                    missed.push(format!("{}: byte {at} of {}", file.display(), intact.len()));
+                }
+            }
+            fs::write(&file, intact).unwrap();
+        }
+        assert!(missed.is_empty(), "{missed:#?}");
+    }
+
+    #[test]
+    fn a_manifest_of_several_blocks_must_be_whole() {
+        let dir = tempfile::tempdir().unwrap();
+        let engine =
+            RocksEngine::open(&dir.path().join("db"), Kind::State, &Budget::default()).unwrap();
+        // The manifest names the first and the last key of each table.
+        let mut batch = Batch::default();
+        batch.put(Family::Current, vec![7; 40_000], "value");
+        engine.write(batch, true).unwrap();
+        let image = dir.path().join("image");
+        engine.checkpoint(&image).unwrap();
+        inspect(&image).unwrap();
+        let manifest = image.join(fs::read_to_string(image.join("CURRENT")).unwrap().trim_end());
+        let whole = fs::read(&manifest).unwrap();
+        assert!(whole.len() > 64 << 10);
+        fs::write(manifest, &whole[..whole.len() - 1]).unwrap();
+        assert!(inspect(&image).unwrap_err().is_damage());
     }
 
     #[test]

@@ -18,7 +18,7 @@
 use std::{
     fs::{self, File},
     io::{self, Read},
-    path::Path,
+    path::{Path, PathBuf},
 };
 
 use rustix::fs::{FlockOperation, fcntl_lock};
@@ -76,15 +76,48 @@ pub(super) fn are_readable(dir: &Path) -> bool {
 /// # Errors
 /// When the manifest has damage that RocksDB cannot get past, or cannot be read.
 pub(super) fn check_manifest(dir: &Path) -> Result<(), Fatal> {
+    manifest(dir)?.map_or(Ok(()), |(number, path)| check(&path, number).map(drop))
+}
+
+/// Like [`check_manifest`], and checks that all records are intact. RocksDB takes a length that reaches
+/// beyond the file for a torn write, and opens an earlier state without an error. A checkpoint has no
+/// torn write: it copies the manifest up to the last finished edit (`DBImpl::GetLiveFilesStorageInfo`).
+///
+/// # Errors
+/// When the manifest is damaged or cannot be read.
+pub(super) fn check_checkpoint_manifest(dir: &Path) -> Result<(), Fatal> {
+    let Some((number, path)) = manifest(dir)? else { return Ok(()) };
+    check(&path, number)?;
+    match File::open(&path).and_then(|file| is_intact(file, number)) {
+        Ok(true) => Ok(()),
+        Ok(false) => Err(Fatal::corrupt(format!("{} has a damaged record", path.display()))),
+        Err(cause) => Err(fatal("open", &path, &cause.to_string())),
+    }
+}
+
+/// Returns whether a file holds nothing but intact records.
+fn is_intact(mut file: impl Read, number: u64) -> io::Result<bool> {
+    let mut block = Vec::with_capacity(BLOCK_BYTES);
+    while file.by_ref().take(BLOCK_BYTES as u64).read_to_end(&mut block)? > 0 {
+        let mut rest = &block[..];
+        while rest.len() >= HEADER_BYTES {
+            let Found::Record(bytes) = record(rest, number) else { return Ok(false) };
+            rest = &rest[bytes..];
+        }
+        block.clear();
+    }
+    Ok(true)
+}
+
+/// Returns the number and the path of the manifest in a directory.
+fn manifest(dir: &Path) -> Result<Option<(u64, PathBuf)>, Fatal> {
     let path = dir.join("CURRENT");
     check_regular(&path)?;
     // A new database has no such file, and RocksDB reports one that names no manifest.
     let current = fs::read_to_string(path).unwrap_or_default();
     let name = current.trim_end();
-    match name.strip_prefix("MANIFEST-").and_then(|number| number.parse().ok()) {
-        Some(number) => check(&dir.join(name), number).map(drop),
-        None => Ok(()),
-    }
+    let number = name.strip_prefix("MANIFEST-").and_then(|number| number.parse().ok());
+    Ok(number.map(|number| (number, dir.join(name))))
 }
 
 /// Refuses anything but a regular file or a missing one. Opening a pipe would wait for a writer.

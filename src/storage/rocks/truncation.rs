@@ -71,6 +71,7 @@ impl RocksEngine {
         }
         let mut options = FlushOptions::default();
         options.set_wait(false);
-        self.changed("flush", self.0.db.flush_cfs_opt(&self.0.handles(), &options))
+        let handles = super::all_handles(&self.0.db, self.0.kind);
+        self.changed("flush", self.0.db.flush_cfs_opt(&handles, &options))
     }
 }
