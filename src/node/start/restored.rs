@@ -2,6 +2,7 @@
 
 use std::{
     fs,
+    os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
 };
 
@@ -93,6 +94,7 @@ pub fn create_complete<T, E: From<Fatal>>(
 ) -> Result<T, E> {
     // Drops a trailing slash.
     let root = root.components().as_path();
+    check_replaceable(root)?;
     // An empty directory is replaced.
     let is_empty = fs::read_dir(root).is_ok_and(|mut entries| entries.next().is_none());
     if !is_empty && root.try_exists().map_err(|e| unusable(root, e))? {
@@ -103,6 +105,20 @@ pub fn create_complete<T, E: From<Fatal>>(
     let made = make(&making.dir)?;
     making.finish(root)?;
     Ok(made)
+}
+
+/// Refuses a link or another file system as `root`. The final rename would fail, but only after the
+/// data have filled a disk that was not meant for them.
+fn check_replaceable(root: &Path) -> Result<(), Fatal> {
+    let Ok(own) = root.symlink_metadata() else { return Ok(()) };
+    let is_mounted = root.join("..").metadata().is_ok_and(|parent| parent.dev() != own.dev());
+    if own.is_symlink() || is_mounted {
+        return Err(Fatal::new(
+            format!("{} is a mount point or a link, and cannot be replaced", root.display()),
+            "mount or link the volume at the --data-dir itself, or name another --data-dir",
+        ));
+    }
+    Ok(())
 }
 
 fn partial_dir(root: &Path) -> PathBuf {
@@ -279,6 +295,17 @@ mod tests {
         let fatal = found_restored(&root, 1, "http://a:1", fill).unwrap_err();
         assert_eq!(fatal.what, "half-way");
         assert_eq!(fs::read_dir(dir.path().join("new")).unwrap().count(), 0);
+    }
+
+    #[test]
+    fn a_target_that_cannot_be_replaced_is_refused_before_the_work() {
+        let dir = tempfile::tempdir().unwrap();
+        let volume = tempfile::tempdir().unwrap();
+        let root = dir.path().join("1");
+        std::os::unix::fs::symlink(volume.path(), &root).unwrap();
+        let fatal = create_complete(&root, |_| Err::<(), _>(Fatal::corrupt("begun"))).unwrap_err();
+        assert!(fatal.what.contains("a mount point or a link"), "{fatal}");
+        create_complete(&root.join("1"), |_| Ok::<_, Fatal>(())).expect("the remedy works");
     }
 
     #[test]
