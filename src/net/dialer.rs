@@ -1,9 +1,13 @@
 //! HTTP client for peer URLs of all schemes: http, https, unix and unixs.
 
-use std::{collections::HashMap, fmt, net::SocketAddr, sync::Arc};
+use std::{collections::HashMap, fmt, net::SocketAddr, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
-use reqwest::{Client, ClientBuilder, Method, RequestBuilder, Url};
+use reqwest::{
+    Client, ClientBuilder, Method, RequestBuilder,
+    dns::{Addrs, Name, Resolve, Resolving},
+};
+use tokio::{net::lookup_host, time::timeout};
 
 use super::tls::{Connector, Lapse};
 use crate::config::{is_https, socket_path, split_url, url_like};
@@ -14,6 +18,9 @@ const ROUTES: &str = "/raft/";
 /// Maximum number of cached pools, far more than a cluster has members.
 const MAX_POOLS: usize = 64;
 
+/// Time for DNS to name alternatives to a known address. It is part of the time for a connection.
+const LOOKUP_TIMEOUT: Duration = Duration::from_millis(100);
+
 /// HTTP client for peers. Clones share their connections.
 #[derive(Clone)]
 pub(crate) struct Dialer(Arc<DialerState>);
@@ -22,17 +29,36 @@ struct DialerState {
     builder: Box<dyn Fn() -> ClientBuilder + Send + Sync>,
     connector: Connector,
     // Locks because several tasks call peers. Held while a pool is replaced, which does no I/O.
-    /// Pool for requests whose host names are looked up.
+    /// Pool for requests that depend on DNS alone.
     by_name: Mutex<Pool>,
     /// A pool for each fixed destination, because that is a setting of a whole reqwest client.
     by_destination: Mutex<HashMap<Destination, Pool>>,
 }
 
-/// Place that a request reaches without a lookup of its host name.
+/// Place that a request reaches even without DNS.
 #[derive(Clone, PartialEq, Eq, Hash)]
 enum Destination {
     UnixSocket(String),
-    Address { host: String, address: SocketAddr },
+    Address(SocketAddr),
+}
+
+/// Resolver that puts a known address before those from DNS. The name may have moved while the old
+/// address keeps its connections and takes no new ones, as a draining proxy does. hyper tries the
+/// addresses in order, each for its share of the timeout (`ConnectingTcpRemote`).
+struct KnownAddressFirst(SocketAddr);
+
+impl Resolve for KnownAddressFirst {
+    fn resolve(&self, name: Name) -> Resolving {
+        let known = self.0;
+        Box::pin(async move {
+            let mut addresses = vec![known];
+            let lookup = lookup_host((name.as_str(), known.port()));
+            if let Ok(Ok(found)) = timeout(LOOKUP_TIMEOUT, lookup).await {
+                addresses.extend(found.filter(|address| *address != known));
+            }
+            Ok(Box::new(addresses.into_iter()) as Addrs)
+        })
+    }
 }
 
 /// Connections that calls share. reqwest cannot close a single one, so the whole pool is replaced
@@ -75,7 +101,7 @@ impl Dialer {
         self.request(Method::POST, url, None)
     }
 
-    /// Returns a request on a shared connection. An `address` replaces the lookup of the host name;
+    /// Returns a request on a shared connection. An `address` is tried before those from DNS;
     /// the certificate must still be valid for the name.
     pub(crate) fn request(
         &self,
@@ -133,7 +159,9 @@ impl Dialer {
         let builder = (self.0.builder)();
         let builder = match destination {
             Some(Destination::UnixSocket(path)) => builder.unix_socket(path.as_str()),
-            Some(Destination::Address { host, address }) => builder.resolve(host, *address),
+            Some(Destination::Address(address)) => {
+                builder.dns_resolver(KnownAddressFirst(*address))
+            }
             None => builder,
         };
         Pool::new(builder, &self.0.connector)
@@ -145,9 +173,7 @@ fn destination(url: &str, address: Option<SocketAddr>) -> Option<(Destination, S
     if let Some((path, url)) = over_socket(url) {
         return Some((Destination::UnixSocket(path.to_owned()), url));
     }
-    let address = address?;
-    let host = Url::parse(url).ok()?.domain()?.to_owned();
-    Some((Destination::Address { host, address }, url.to_owned()))
+    Some((Destination::Address(address?), url.to_owned()))
 }
 
 /// Returns the path of the socket and the http or https URL for a request to a unix socket.

@@ -4,7 +4,7 @@
 //! request only if no byte of it was written. Streams use HTTP/1.1, so that each has its own
 //! connection and large transfers delay no other stream.
 //!
-//! A call that names its receiver goes to the address of the open stream to that member, if that has
+//! A call that names its receiver first tries the address of the open stream to that member, if that has
 //! the same URL. So connected members need no DNS, which in Kubernetes needs them to recover. Other
 //! calls ask who is at a URL, and look its host name up.
 
@@ -66,7 +66,7 @@ pub struct PeerClient {
     pins: Arc<Mutex<HashMap<u64, Weak<AddressPin>>>>,
 }
 
-/// Address to which a peer's URL has led. Calls to that peer use it until the pin is dropped.
+/// Address to which a peer's URL has led. Calls to that peer try it first until the pin is dropped.
 #[derive(Debug)]
 pub(super) struct AddressPin {
     url: String,
@@ -177,7 +177,7 @@ impl PeerClient {
         Self { pins: Arc::clone(&other.pins), ..self }
     }
 
-    /// Sends the calls for `peer` at `url` to `address`, for as long as the result is kept.
+    /// Sends the calls for `peer` at `url` to `address` first, for as long as the result is kept.
     #[must_use]
     pub(super) fn pin_address(&self, peer: u64, url: &str, address: SocketAddr) -> Arc<AddressPin> {
         let pin = Arc::new(AddressPin { url: url.to_owned(), address });

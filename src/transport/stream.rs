@@ -283,10 +283,10 @@ impl Lane {
         mut response: Response,
     ) -> Ended {
         let mut batch = BytesMut::new();
-        // The stream with the heartbeats shows that the peer is still at this address.
-        let address = response.remote_addr().filter(|_| self.kind == StreamKind::Messages);
-        let _pin = address.map(|address| self.context.client.pin_address(self.peer, url, address));
         loop {
+            // The stream with the heartbeats shows that the peer is still at this address.
+            let address = response.remote_addr().filter(|_| self.kind == StreamKind::Messages);
+            let _pin = address.map(|at| self.context.client.pin_address(self.peer, url, at));
             match self.feed(url, frames, response, &mut batch).await {
                 Ended::LineageGrew => {}
                 ended => return ended,

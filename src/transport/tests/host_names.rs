@@ -89,6 +89,16 @@ async fn every_kind_of_traffic_goes_to_the_pinned_address() {
     forwarder.forward(ForwardRequest::default(), TIMEOUT).await.expect("an answer to a call");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_name_is_followed_when_the_pinned_address_takes_no_connection() {
+    let (_one, two) = pair();
+    let url = format!("http://localhost:{}", two.port);
+    let client = client();
+    // The member listens only at 127.0.0.1.
+    let _pin = client.pin_address(2, &url, ([127, 0, 0, 2], two.port).into());
+    eventually("an answer", async || client.ping(&url, 2).await.ok()).await;
+}
+
 /// The metric of round trips must not measure handshakes.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_ping_uses_an_open_connection() {
