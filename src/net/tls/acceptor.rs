@@ -3,7 +3,6 @@
 use std::{io, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
 use metastore_x509::{Certificate, Chain, Usage};
-use rustls::pki_types::CertificateDer;
 use slog::{Logger, debug, info, warn};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -13,7 +12,7 @@ use tokio::{
 use tokio_rustls::LazyConfigAcceptor;
 
 use super::{
-    address::{AddressProof, AddressProofs},
+    address::{AddressProof, AddressProofs, Claim},
     connector::Connector,
     credentials::Credentials,
     lapse::Lapse,
@@ -279,8 +278,7 @@ impl Acceptor {
         if let Some((leaf, intermediates)) = presented.split_first() {
             let chain = Chain::parse(leaf, intermediates)
                 .map_err(|refusal| Rejection::new(refusal.to_string()))?;
-            let checked =
-                tls.check(leaf, &chain.leaf, from).await.map(|proof| address_proof = proof);
+            let checked = tls.check(&chain.leaf, from).await.map(|proof| address_proof = proof);
             if let Err(error) = checked.and_then(|()| credentials.check_revoked(&chain)) {
                 // The client may be gone already.
                 let _unheard = stream.shutdown().await;
@@ -330,7 +328,6 @@ impl Tls {
     /// Checks what the handshake itself does not: that a peer is a member, and its address.
     async fn check(
         &self,
-        encoded: &CertificateDer<'static>,
         certificate: &Certificate,
         from: Option<SocketAddr>,
     ) -> Result<Option<Arc<AddressProof>>, String> {
@@ -338,8 +335,12 @@ impl Tls {
             check_member(certificate)?;
         }
         let Some(from) = from.filter(|_| self.checks_addresses) else { return Ok(None) };
-        let address = from.ip().to_canonical();
-        self.address_proofs.prove(encoded, certificate, address).await.map(Some)
+        let claim = Claim {
+            addresses: certificate.addresses(),
+            dns_names: certificate.dns_names().to_vec(),
+            from: from.ip().to_canonical(),
+        };
+        self.address_proofs.prove(claim).await.map(Some)
     }
 }
 

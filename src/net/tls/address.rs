@@ -1,10 +1,10 @@
 //! Compares the address of a connecting peer with its certificate, as etcd does (`checkCertSAN` in
 //! its `client/pkg/transport/listener_tls.go`).
 //!
-//! The comparison holds for the life of a connection, in etcd too. So it also holds for further
-//! connections with the same certificate and address, which admits nobody who is not connected
-//! already. Unlike etcd's members, these open new connections for each leader, and would otherwise
-//! need DNS for a failover.
+//! The comparison holds for the life of a connection, in etcd too. Meanwhile its result is reused
+//! for the same names and address, so also for a renewed certificate. Each handshake still verifies
+//! the certificate itself. Unlike etcd's members, these open new connections for each leader, and
+//! would otherwise need DNS for a failover.
 
 use std::{
     collections::HashMap,
@@ -12,40 +12,41 @@ use std::{
     sync::{Arc, Weak},
 };
 
-use metastore_x509::Certificate;
 use parking_lot::Mutex;
-use rustls::pki_types::CertificateDer;
 use tokio::net::lookup_host;
 
 use super::reverse_lookup::has_name;
 
-/// Proof that a certificate may be used from an address. Each connection with both holds it.
+/// All inputs of the comparison.
+#[derive(PartialEq, Eq, Hash)]
+pub(super) struct Claim {
+    /// Addresses in the certificate.
+    pub addresses: Vec<IpAddr>,
+    /// Host names in the certificate.
+    pub dns_names: Vec<String>,
+    /// Address from which the peer connects.
+    pub from: IpAddr,
+}
+
+/// Proof that a claim has passed the comparison. Each connection with that claim holds it.
 pub(crate) struct AddressProof;
 
 /// Proofs that open connections hold.
 #[derive(Default)]
 // Needs a lock, because every connection has a task. Never held during a lookup.
-pub(super) struct AddressProofs(
-    Mutex<HashMap<(CertificateDer<'static>, IpAddr), Weak<AddressProof>>>,
-);
+pub(super) struct AddressProofs(Mutex<HashMap<Claim, Weak<AddressProof>>>);
 
 impl AddressProofs {
-    /// Returns the proof of an open connection, or else [`check`]s the address.
-    pub(super) async fn prove(
-        &self,
-        encoded: &CertificateDer<'static>,
-        certificate: &Certificate,
-        address: IpAddr,
-    ) -> Result<Arc<AddressProof>, String> {
-        let caller = (encoded.clone(), address);
-        if let Some(proof) = self.0.lock().get(&caller).and_then(Weak::upgrade) {
+    /// Returns the proof of an open connection, or else [`check`]s the claim.
+    pub(super) async fn prove(&self, claim: Claim) -> Result<Arc<AddressProof>, String> {
+        if let Some(proof) = self.0.lock().get(&claim).and_then(Weak::upgrade) {
             return Ok(proof);
         }
-        check(&certificate.addresses(), certificate.dns_names(), address).await?;
+        check(&claim.addresses, &claim.dns_names, claim.from).await?;
         let mut proofs = self.0.lock();
         proofs.retain(|_, proof| proof.strong_count() > 0);
         // Another connection may have been checked meanwhile, and may last longer.
-        let shared = proofs.entry(caller).or_default();
+        let shared = proofs.entry(claim).or_default();
         let proof = shared.upgrade().unwrap_or_else(|| Arc::new(AddressProof));
         *shared = Arc::downgrade(&proof);
         Ok(proof)
@@ -104,23 +105,18 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_proof_covers_one_certificate_at_one_address_while_it_is_held() {
+    async fn a_proof_covers_one_claim_while_it_is_held() {
         let here = IpAddr::from([127, 0, 0, 1]);
         let elsewhere = IpAddr::from([10, 0, 0, 1]);
-        let [own, other] = [here, elsewhere].map(|address| {
-            rcgen::generate_simple_self_signed([address.to_string()]).unwrap().cert.der().clone()
-        });
+        let claim = |named, from| Claim { addresses: vec![named], dns_names: Vec::new(), from };
         let proofs = AddressProofs::default();
-        let prove = async |encoded: &CertificateDer<'static>, address| {
-            proofs.prove(encoded, &Certificate::parse(encoded).unwrap(), address).await
-        };
-        let proof = prove(&own, here).await.unwrap();
-        assert!(Arc::ptr_eq(&proof, &prove(&own, here).await.unwrap()));
-        assert!(prove(&own, elsewhere).await.is_err());
-        assert!(prove(&other, here).await.is_err());
+        let proof = proofs.prove(claim(here, here)).await.unwrap();
+        assert!(Arc::ptr_eq(&proof, &proofs.prove(claim(here, here)).await.unwrap()));
+        assert!(proofs.prove(claim(here, elsewhere)).await.is_err());
+        assert!(proofs.prove(claim(elsewhere, here)).await.is_err());
         drop(proof);
-        prove(&other, elsewhere).await.unwrap();
-        assert!(!proofs.0.lock().contains_key(&(own, here)));
+        proofs.prove(claim(elsewhere, elsewhere)).await.unwrap();
+        assert!(!proofs.0.lock().contains_key(&claim(here, here)));
     }
 
     #[test]

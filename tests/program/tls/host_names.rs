@@ -6,7 +6,7 @@ use rcgen::SanType;
 use reqwest::Method;
 
 use super::{
-    authority::Authority,
+    authority::{Authority, Files},
     peers::certify,
     process::{Cluster, eventually},
 };
@@ -32,10 +32,7 @@ impl Outage {
         let list = [1, 2, 3].map(url).join(",");
         let mut hosts_files = Vec::new();
         for id in 1..=3 {
-            let name = format!("store-{id}");
-            let host = SanType::DnsName(name.as_str().try_into().expect("a host name"));
-            let files = authority.issue(&name, |params| params.subject_alt_names = vec![host]);
-            certify(&mut cluster, id, &authority, &files);
+            certify(&mut cluster, id, &authority, &issue(&authority, id));
             cluster.node_mut(id).set("--cluster", list.clone());
             hosts_files.push(with_hosts(cluster.node_mut(id), &dir, HOSTS)?);
         }
@@ -49,6 +46,13 @@ impl Outage {
         }
         Some(Self { cluster, authority, list, hosts_files })
     }
+}
+
+/// Writes or renews the certificate of a member.
+fn issue(authority: &Authority, id: u64) -> Files {
+    let name = format!("store-{id}");
+    let host = SanType::DnsName(name.as_str().try_into().expect("a host name"));
+    authority.issue(&name, |params| params.subject_alt_names = vec![host])
 }
 
 fn streams_opened(cluster: &Cluster, id: u64) -> usize {
@@ -66,8 +70,11 @@ async fn write_through_all(cluster: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn connected_members_take_a_joiner_and_change_their_leader() {
+async fn connected_members_renew_certificates_take_a_joiner_and_change_their_leader() {
     let Some(Outage { mut cluster, authority, list, .. }) = Outage::begin().await else { return };
+    for id in 1..=3 {
+        issue(&authority, id);
+    }
     let dir = cluster.dir().to_owned();
     with_hosts(cluster.prepare_joiner(4), &dir, HOSTS);
     certify(&mut cluster, 4, &authority, &authority.issue("member-4", |_| {}));
