@@ -188,9 +188,10 @@ fn inspect_base(dir: &Path, purpose: Purpose) -> Worked<Option<String>> {
     match purpose {
         Purpose::Verify => Err(fault.into()),
         // The leader could read all keys, and older bases often share the file.
-        _ if fatal.is_damage() => {
-            Ok(Some(format!("{fault}; run `etcdctl defrag` on a member that is restored from it")))
-        }
+        _ if fatal.is_damage() => Ok(Some(format!(
+            "{fault}; run `etcdctl defrag` on a member that is restored from it; if that member \
+             stops, get the keys with `metastore backup export`"
+        ))),
         _ => Ok(Some(fault)),
     }
 }
