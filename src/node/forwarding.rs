@@ -264,12 +264,15 @@ impl Handle {
         Err(Rejected::Unknown(why.to_owned()))
     }
 
-    /// Checks that writes are not known to miss the leader. Reads cannot show that, because they take
+    /// Fails if writes or keep-alives cannot reach the leader. Reads do not show that, because they take
     /// raft's streams, which stay open when new connections are refused.
     pub(crate) fn check_forwarding(&self) -> Result<(), String> {
         let Some(forwarder) = self.shared.forwarder.lock().clone() else { return Ok(()) };
         let Some(why) = forwarder.failure() else { return Ok(()) };
-        Err(format!("writes cannot reach the leader, member {}: {why}", forwarder.leader()))
+        Err(format!(
+            "requests cannot be forwarded to the leader, member {}: {why}",
+            forwarder.leader()
+        ))
     }
 
     /// Forwards a request to the leader.

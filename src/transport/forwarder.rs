@@ -115,9 +115,9 @@ impl Forwarder {
         self.leader.id
     }
 
-    /// Returns why commands cannot be forwarded, if the last attempt to open their stream has failed.
+    /// Returns why requests cannot be forwarded, if the last attempt to open either stream has failed.
     pub fn failure(&self) -> Option<String> {
-        self.commands.failure()
+        self.commands.failure().or_else(|| self.leases.failure())
     }
 
     /// Records that a raft message of the leader's term has arrived from it.

@@ -239,6 +239,18 @@ async fn a_follower_without_streams_gets_the_answers_of_its_batch_one_by_one() {
 }
 
 #[tokio::test]
+async fn a_refused_stream_of_either_kind_is_reported() {
+    let url = serve(Router::new().fallback(async || StatusCode::SERVICE_UNAVAILABLE));
+    let keep_alive = ForwardRequest { request: Some(Request::KeepAlive(7)), timeout_ms: 1 };
+    for request in [command(1), keep_alive] {
+        let (forwarder, _) = patient(&url);
+        assert_eq!(forwarder.failure(), None);
+        assert!(pass_on(&forwarder, request).await.is_err());
+        assert!(forwarder.failure().expect("a failure").contains("503"));
+    }
+}
+
+#[tokio::test]
 async fn a_command_that_waits_for_a_connection_is_not_taken_for_overload() {
     let (_never_accepting, _, url) = free_port();
     let (forwarder, _) = patient(&url);

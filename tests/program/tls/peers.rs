@@ -161,7 +161,7 @@ async fn a_follower_that_cannot_forward_is_unhealthy_until_it_can() {
     for page in ["/-/readyz", "/health", "/readyz"] {
         eventually(page, async || {
             let reply = cluster.http(3).request(Method::GET, page, "").await.ok()?;
-            (reply.status == 503 && reply.text().contains("writes cannot reach")).then_some(())
+            (reply.status == 503 && reply.text().contains("cannot be forwarded")).then_some(())
         })
         .await;
     }
