@@ -112,13 +112,14 @@ pub fn create_complete<T, E: From<Fatal>>(
 fn check_replaceable(root: &Path) -> Result<(), Fatal> {
     let Ok(own) = root.symlink_metadata() else { return Ok(()) };
     let is_mounted = root.join("..").metadata().is_ok_and(|parent| parent.dev() != own.dev());
-    if own.is_symlink() || is_mounted {
-        return Err(Fatal::new(
-            format!("{} is a mount point or a link, and cannot be replaced", root.display()),
-            "mount or link the volume at the --data-dir itself, or name another --data-dir",
-        ));
-    }
-    Ok(())
+    if own.is_symlink() || is_mounted { Err(irreplaceable(root)) } else { Ok(()) }
+}
+
+fn irreplaceable(root: &Path) -> Fatal {
+    Fatal::new(
+        format!("{} is a mount point or a link, and cannot be replaced", root.display()),
+        "mount or link the volume at the --data-dir itself, or name another --data-dir",
+    )
 }
 
 fn partial_dir(root: &Path) -> PathBuf {
@@ -257,7 +258,11 @@ impl PartialDir {
 
     fn finish(mut self, root: &Path) -> Result<(), Fatal> {
         sync_directory(&self.dir)?;
-        fs::rename(&self.dir, root).map_err(|e| unusable(root, e))?;
+        fs::rename(&self.dir, root).map_err(|cause| match cause.kind() {
+            // A bind mount within one file system has the device of its parent.
+            std::io::ErrorKind::ResourceBusy => irreplaceable(root),
+            _ => unusable(root, cause),
+        })?;
         self.is_finished = true;
         match root.parent() {
             Some(parent) if parent.as_os_str().is_empty() => sync_directory(Path::new(".")),
