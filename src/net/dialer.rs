@@ -1,15 +1,14 @@
 //! HTTP client for peer URLs of all schemes: http, https, unix and unixs.
 
-use std::{collections::HashMap, fmt, net::SocketAddr, sync::Arc, time::Duration};
+use std::{collections::HashMap, fmt, net::SocketAddr, sync::Arc};
 
 use parking_lot::Mutex;
-use reqwest::{
-    Client, ClientBuilder, Method, RequestBuilder,
-    dns::{Addrs, Name, Resolve, Resolving},
-};
-use tokio::{net::lookup_host, time::timeout};
+use reqwest::{Client, ClientBuilder, Method, RequestBuilder};
 
-use super::tls::{Connector, Lapse};
+use super::{
+    resolver::{KnownAddressFirst, Lookups},
+    tls::{Connector, Lapse},
+};
 use crate::config::{is_https, socket_path, split_url, url_like};
 
 /// Start of all paths on the peer port. It separates them from the path of a unix socket.
@@ -17,9 +16,6 @@ const ROUTES: &str = "/raft/";
 
 /// Maximum number of cached pools, far more than a cluster has members.
 const MAX_POOLS: usize = 64;
-
-/// Time for DNS to name alternatives to a known address. It is part of the time for a connection.
-const LOOKUP_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// HTTP client for peers. Clones share their connections.
 #[derive(Clone)]
@@ -33,6 +29,7 @@ struct DialerState {
     by_name: Mutex<Pool>,
     /// A pool for each fixed destination, because that is a setting of a whole reqwest client.
     by_destination: Mutex<HashMap<Destination, Pool>>,
+    lookups: Lookups,
 }
 
 /// Place that a request reaches even without DNS.
@@ -40,25 +37,6 @@ struct DialerState {
 enum Destination {
     UnixSocket(String),
     Address(SocketAddr),
-}
-
-/// Resolver that puts a known address before those from DNS. The name may have moved while the old
-/// address keeps its connections and takes no new ones, as a draining proxy does. hyper tries the
-/// addresses in order, each for its share of the timeout (`ConnectingTcpRemote`).
-struct KnownAddressFirst(SocketAddr);
-
-impl Resolve for KnownAddressFirst {
-    fn resolve(&self, name: Name) -> Resolving {
-        let known = self.0;
-        Box::pin(async move {
-            let mut addresses = vec![known];
-            let lookup = lookup_host((name.as_str(), known.port()));
-            if let Ok(Ok(found)) = timeout(LOOKUP_TIMEOUT, lookup).await {
-                addresses.extend(found.filter(|address| *address != known));
-            }
-            Ok(Box::new(addresses.into_iter()) as Addrs)
-        })
-    }
 }
 
 /// Connections that calls share. reqwest cannot close a single one, so the whole pool is replaced
@@ -90,7 +68,8 @@ impl Dialer {
         let by_name = Mutex::new(Pool::new(builder(), &connector)?);
         let builder = Box::new(builder);
         let by_destination = Mutex::default();
-        Ok(Self(Arc::new(DialerState { builder, connector, by_name, by_destination })))
+        let lookups = Lookups::default();
+        Ok(Self(Arc::new(DialerState { builder, connector, by_name, by_destination, lookups })))
     }
 
     pub(crate) fn get(&self, url: String) -> RequestBuilder {
@@ -160,7 +139,8 @@ impl Dialer {
         let builder = match destination {
             Some(Destination::UnixSocket(path)) => builder.unix_socket(path.as_str()),
             Some(Destination::Address(address)) => {
-                builder.dns_resolver(KnownAddressFirst(*address))
+                let lookups = self.0.lookups.clone();
+                builder.dns_resolver(KnownAddressFirst { known: *address, lookups })
             }
             None => builder,
         };

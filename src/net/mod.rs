@@ -7,6 +7,7 @@
 //! | `bind` | opens the listening sockets |
 //! | `stream` | a connection of a TCP socket or a unix socket |
 //! | `dialer` | connects to peers over both kinds of socket |
+//! | `resolver` | finds a connected peer without waiting for DNS |
 //! | `ping_limit` | ends the connections of clients that ping too often |
 //! | `slots` | limits the number of connections; idle ones make room for new ones |
 //! | `connection` | state of one connection: its requests, and timeouts of its answers |
@@ -41,6 +42,7 @@ pub mod listener;
 pub mod ping_limit;
 pub mod read_quota;
 pub mod requests;
+mod resolver;
 pub mod slots;
 pub mod stream;
 mod stream_resets;

@@ -1,6 +1,9 @@
 //! Tests of the moments at which a peer's host name is looked up.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::{
+    net::SocketAddr,
+    sync::atomic::{AtomicUsize, Ordering},
+};
 
 use metastore_harness::testing::eventually;
 use tokio::{io::copy_bidirectional, net::TcpStream};
@@ -18,6 +21,12 @@ use crate::transport::{
 /// Starts a proxy for a member. Returns its URL, and the number of its connections so far.
 fn counting_proxy(node: &Node) -> (String, Arc<AtomicUsize>) {
     let (listener, _, url) = free_port();
+    (url, serve_proxy(listener, node))
+}
+
+/// Passes the connections of a listener on to a member. Returns their number so far.
+fn serve_proxy(listener: TcpListener, node: &Node) -> Arc<AtomicUsize> {
+    listener.set_nonblocking(true).expect("a socket");
     let listener = tokio::net::TcpListener::from_std(listener).expect("a listener");
     let connections = Arc::new(AtomicUsize::new(0));
     let counter = Arc::clone(&connections);
@@ -29,7 +38,7 @@ fn counting_proxy(node: &Node) -> (String, Arc<AtomicUsize>) {
             tokio::spawn(async move { copy_bidirectional(&mut caller, &mut member).await });
         }
     });
-    (url, connections)
+    connections
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -73,10 +82,12 @@ async fn an_address_is_pinned_for_one_peer_and_url_while_the_stream_is_open() {
 #[tokio::test(flavor = "multi_thread")]
 async fn every_kind_of_traffic_goes_to_the_pinned_address() {
     let (one, two) = pair();
-    // This name has no address anywhere (RFC 6761).
-    let url = format!("http://two.invalid:{}", two.port);
+    // The name does not lead to this address.
+    let address = SocketAddr::from(([127, 0, 0, 2], metastore_harness::testing::free_port()));
+    serve_proxy(TcpListener::bind(address).expect("a free port"), &two);
+    let url = format!("http://localhost:{}", address.port());
     let client = client();
-    let _pin = client.pin_address(2, &url, ([127, 0, 0, 1], two.port).into());
+    let _pin = client.pin_address(2, &url, address);
 
     client.members(&url, &identity(1), &DurableState::default(), 2).await.expect("the members");
     let image = image();
