@@ -218,6 +218,10 @@ mod tests {
     use super::*;
     use crate::storage::{Batch, Engine as _, keys, rocks::RocksEngine};
 
+    fn open_state(dir: &Path) -> RocksEngine {
+        RocksEngine::open(&dir.join("db"), Kind::State, &Budget::default()).unwrap()
+    }
+
     fn inspect(image: &Path) -> Result<(), Fatal> {
         Image::open(image)?.inspect()?.finish()
     }
@@ -226,8 +230,7 @@ mod tests {
     fn large_values_are_inspected_no_faster_than_they_are_sent() {
         const VALUES: u64 = 64;
         let dir = tempfile::tempdir().unwrap();
-        let engine =
-            RocksEngine::open(&dir.path().join("db"), Kind::State, &Budget::default()).unwrap();
+        let engine = open_state(dir.path());
         let mut batch = Batch::default();
         for number in 0..VALUES {
             // Random bytes do not compress.
@@ -256,8 +259,7 @@ mod tests {
         const FILES: u64 = 120;
         const FILE_BYTES: u64 = 32 << 10;
         let dir = tempfile::tempdir().unwrap();
-        let engine =
-            RocksEngine::open(&dir.path().join("db"), Kind::State, &Budget::default()).unwrap();
+        let engine = open_state(dir.path());
         for revision in 0..FILES {
             let mut value = vec![0; FILE_BYTES as usize];
             rand::fill(&mut value[..]);
@@ -343,11 +345,10 @@ mod tests {
 
     #[test]
     fn a_flipped_bit_in_any_file_is_found_or_harmless() {
-        /// Bytes that are tried in each file. With 3,000, that is every byte of these tables.
+        /// Maximum number of bytes that are tried in each file.
         const PLACES: usize = 30;
         let dir = tempfile::tempdir().unwrap();
-        let engine =
-            RocksEngine::open(&dir.path().join("db"), Kind::State, &Budget::default()).unwrap();
+        let engine = open_state(dir.path());
         engine.write(row_in_each_family("key"), true).unwrap();
         let image = dir.path().join("image");
         engine.checkpoint(&image).unwrap();
@@ -372,8 +373,7 @@ mod tests {
     #[test]
     fn a_manifest_of_several_blocks_must_be_whole() {
         let dir = tempfile::tempdir().unwrap();
-        let engine =
-            RocksEngine::open(&dir.path().join("db"), Kind::State, &Budget::default()).unwrap();
+        let engine = open_state(dir.path());
         // The manifest names the first and the last key of each table.
         let mut batch = Batch::default();
         batch.put(Family::Current, vec![7; 40_000], "value");

@@ -15,8 +15,8 @@ use super::{
     Server,
     authority::{Authority, Files, numbered},
     clients::connect,
-    peers::{certify, list},
-    process::{Cluster, DEADLINE, eventually},
+    peers::certified_cluster,
+    process::{DEADLINE, eventually},
 };
 
 const WATCH: &str = "GET /key?watch HTTP/1.1\r\nhost: a\r\n\r\n";
@@ -96,14 +96,7 @@ async fn a_client_is_cut_off_by_revocation_expiry_and_the_removal_of_its_authori
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_revoked_member_is_cut_off_in_both_directions() {
-    let mut cluster = Cluster::new(3);
-    let authority = Authority::new(cluster.dir(), "ca");
-    let list = list(&cluster, "https");
-    for id in 1..=3 {
-        let files = authority.issue(&format!("member-{id}"), numbered(id));
-        certify(&mut cluster, id.into(), &authority, &files);
-        cluster.node_mut(id.into()).set("--cluster", list.clone());
-    }
+    let (mut cluster, authority) = certified_cluster();
     // The revoked member does not cooperate.
     for id in [1, 2] {
         cluster.node_mut(id).set("--peer-crl-file", authority.revoke(&[], false));

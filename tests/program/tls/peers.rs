@@ -4,7 +4,7 @@ use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 use reqwest::Method;
 
 use super::{
-    authority::{Authority, Files},
+    authority::{Authority, Files, numbered},
     process::{Cluster, DEADLINE, Endpoint, eventually},
 };
 
@@ -22,16 +22,24 @@ pub fn certify(cluster: &mut Cluster, id: u64, authority: &Authority, files: &Fi
     node.set("--peer-trusted-ca-file", authority.file());
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_peer_without_a_valid_certificate_reaches_nothing() {
+/// Returns three members with TLS, not started, and their authority. The serial number of each
+/// certificate is the id of its member.
+pub fn certified_cluster() -> (Cluster, Authority) {
     let mut cluster = Cluster::new(3);
     let authority = Authority::new(cluster.dir(), "ca");
     let list = list(&cluster, "https");
     for id in 1..=3 {
-        let files = authority.issue(&format!("member-{id}"), |_| {});
-        certify(&mut cluster, id, &authority, &files);
-        cluster.node_mut(id).set("--cluster", list.clone());
+        let files = authority.issue(&format!("member-{id}"), numbered(id));
+        certify(&mut cluster, id.into(), &authority, &files);
+        cluster.node_mut(id.into()).set("--cluster", list.clone());
     }
+    (cluster, authority)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_peer_without_a_valid_certificate_reaches_nothing() {
+    let (mut cluster, authority) = certified_cluster();
+    let list = list(&cluster, "https");
     cluster.start_all().await;
     cluster.http(1).put("key", "value").await;
     assert_eq!(cluster.http(3).get("key").await.as_deref(), Some("value"));
@@ -136,13 +144,7 @@ async fn members_connect_with_a_separate_client_certificate() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_follower_that_cannot_forward_is_unhealthy_until_it_can() {
-    let mut cluster = Cluster::new(3);
-    let authority = Authority::new(cluster.dir(), "ca");
-    let list = list(&cluster, "https");
-    for id in 1..=3 {
-        certify(&mut cluster, id, &authority, &authority.issue(&format!("member-{id}"), |_| {}));
-        cluster.node_mut(id).set("--cluster", list.clone());
-    }
+    let (mut cluster, authority) = certified_cluster();
     cluster.start_all().await;
     // Member 3 has a working stream to each member that has led.
     for leader in [2, 1] {
