@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 use reqwest::{Client, ClientBuilder, Method, RequestBuilder};
 
 use super::{
-    resolver::{KnownAddressFirst, Lookups},
+    resolver::{Lookups, Resolver},
     tls::{Connector, Lapse},
 };
 use crate::config::{is_https, socket_path, split_url, url_like};
@@ -47,7 +47,18 @@ struct Pool {
 }
 
 impl Pool {
-    fn new(builder: ClientBuilder, connector: &Connector) -> reqwest::Result<Self> {
+    fn new(
+        builder: ClientBuilder,
+        connector: &Connector,
+        lookups: &Lookups,
+        destination: Option<&Destination>,
+    ) -> reqwest::Result<Self> {
+        let resolver = |known| Resolver { known, lookups: lookups.clone() };
+        let builder = match destination {
+            Some(Destination::UnixSocket(path)) => builder.unix_socket(path.as_str()),
+            Some(Destination::Address(address)) => builder.dns_resolver(resolver(Some(*address))),
+            None => builder.dns_resolver(resolver(None)),
+        };
         let (settings, lapse) = connector.settings();
         Ok(Self { client: builder.tls_backend_preconfigured(settings).build()?, lapse })
     }
@@ -65,10 +76,10 @@ impl Dialer {
         builder: impl Fn() -> ClientBuilder + Send + Sync + 'static,
         connector: Connector,
     ) -> reqwest::Result<Self> {
-        let by_name = Mutex::new(Pool::new(builder(), &connector)?);
+        let lookups = Lookups::default();
+        let by_name = Mutex::new(Pool::new(builder(), &connector, &lookups, None)?);
         let builder = Box::new(builder);
         let by_destination = Mutex::default();
-        let lookups = Lookups::default();
         Ok(Self(Arc::new(DialerState { builder, connector, by_name, by_destination, lookups })))
     }
 
@@ -135,16 +146,7 @@ impl Dialer {
     }
 
     fn new_pool(&self, destination: Option<&Destination>) -> reqwest::Result<Pool> {
-        let builder = (self.0.builder)();
-        let builder = match destination {
-            Some(Destination::UnixSocket(path)) => builder.unix_socket(path.as_str()),
-            Some(Destination::Address(address)) => {
-                let lookups = self.0.lookups.clone();
-                builder.dns_resolver(KnownAddressFirst { known: *address, lookups })
-            }
-            None => builder,
-        };
-        Pool::new(builder, &self.0.connector)
+        Pool::new((self.0.builder)(), &self.0.connector, &self.0.lookups, destination)
     }
 }
 

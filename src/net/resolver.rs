@@ -1,102 +1,248 @@
-//! Resolves the host name of a connected peer without waiting for DNS.
+//! Resolves the host names of peers, also while DNS is slow or silent.
 //!
-//! The address of the open stream comes first. But the name may have moved while that address keeps
-//! its connections and takes no new ones, as a draining proxy does. So each attempt to connect starts
-//! a lookup in the background, and later attempts fall back on its answer.
+//! Nothing can cancel `getaddrinfo`, and it waits 5 s for each dead name server, which is longer than
+//! an attempt to connect lasts. So attempts share their lookups, and an answer that came
+//! too late for one attempt serves the next.
+//!
+//! Calls to a connected peer never wait: the address of the open stream comes first. But the name may
+//! have moved while that address keeps its connections and takes no new ones, as a draining proxy
+//! does. So they start lookups too, and fall back on the last answer.
 
 use std::{
     collections::HashMap,
-    future::ready,
     io, iter,
     net::{SocketAddr, ToSocketAddrs as _},
     sync::Arc,
+    time::{Duration, Instant},
 };
 
 use parking_lot::Mutex;
 use rand::seq::IteratorRandom as _;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
-use tokio::task::spawn_blocking;
+use tokio::{sync::watch, task::spawn_blocking};
 
 /// Number of names from which on finished lookups are forgotten, far more than a cluster has members.
 const MAX_NAMES: usize = 64;
 
-/// Lookups by host name and port. Clones share them.
-#[derive(Clone, Default)]
-// Needs a lock, because each lookup has a thread. Never held during a lookup.
-pub(super) struct Lookups(Arc<Mutex<HashMap<(String, u16), Lookup>>>);
+/// Time after which a lookup that hangs is repeated beside it. It may hang for a minute, and sees no
+/// repair of `/etc/hosts` or `/etc/resolv.conf`.
+const RETRY_AFTER: Duration = Duration::from_secs(5);
 
-#[derive(Default)]
-struct Lookup {
-    last_answer: Vec<SocketAddr>,
-    is_running: bool,
+/// Blocking function that returns the addresses of a name, with port 0.
+type LookUp = dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync;
+
+/// Lookups by host name. Clones share them.
+#[derive(Clone)]
+pub(super) struct Lookups {
+    look_up: Arc<LookUp>,
+    // Needs a lock, because each connection has a task. Never held during a lookup.
+    hosts: Arc<Mutex<HashMap<String, Host>>>,
 }
 
-impl Lookups {
-    /// Returns the last answer for a host, and starts `look_up` unless a lookup of it runs. Nothing
-    /// can cancel `getaddrinfo`, so with silent DNS further ones would take all threads from reads.
-    fn refresh(
-        &self,
-        host: (String, u16),
-        look_up: impl FnOnce(&(String, u16)) -> io::Result<Vec<SocketAddr>> + Send + 'static,
-    ) -> Vec<SocketAddr> {
-        let mut lookups = self.0.lock();
-        if lookups.len() >= MAX_NAMES {
-            lookups.retain(|_, lookup| lookup.is_running);
-        }
-        let lookup = lookups.entry(host.clone()).or_default();
-        if !std::mem::replace(&mut lookup.is_running, true) {
-            let shared = self.clone();
-            spawn_blocking(move || {
-                let last_answer = look_up(&host).unwrap_or_default();
-                shared.0.lock().insert(host, Lookup { last_answer, is_running: false });
-            });
-        }
-        lookup.last_answer.clone()
+/// Lookups of one name.
+#[derive(Default)]
+struct Host {
+    /// Start of the newest lookup.
+    asked: Option<Instant>,
+    answer: watch::Sender<Option<Answer>>,
+}
+
+/// Result of the newest lookup that has finished.
+struct Answer {
+    /// Start of that lookup.
+    asked: Instant,
+    found: Result<Vec<SocketAddr>, String>,
+    /// Time until which callers may use the addresses, instead of waiting for the next answer.
+    fresh_until: Instant,
+}
+
+impl Host {
+    /// Returns whether a lookup runs that is recent enough to be shared.
+    fn is_pending(&self, now: Instant) -> bool {
+        let answered = self.answer.borrow().as_ref().map(|answer| answer.asked);
+        answered < self.asked && self.asked.is_some_and(|asked| now < asked + RETRY_AFTER)
     }
 }
 
-/// Resolver that puts a known address before one from DNS.
-pub(super) struct KnownAddressFirst {
-    pub known: SocketAddr,
+impl Default for Lookups {
+    fn default() -> Self {
+        let look_up = |name: &str| (name, 0).to_socket_addrs().map(Vec::from_iter);
+        Self { look_up: Arc::new(look_up), hosts: Arc::default() }
+    }
+}
+
+impl Lookups {
+    /// Returns the addresses of a name, with port 0.
+    ///
+    /// # Errors
+    /// Returns the system's reason if the lookup fails.
+    pub(super) async fn addresses(
+        &self,
+        name: &str,
+        now: Instant,
+    ) -> Result<Vec<SocketAddr>, String> {
+        let mut answers = self.refresh(name, now);
+        let is_usable = |answer: &Answer| answer.found.is_ok() && now < answer.fresh_until;
+        if !answers.borrow().as_ref().is_some_and(is_usable) {
+            answers.changed().await.map_err(|_| "the lookup was cancelled")?;
+        }
+        last_found(&answers)
+    }
+
+    /// Starts a lookup of a name unless one is pending. Returns a receiver that sees its answer as a change.
+    fn refresh(&self, name: &str, now: Instant) -> watch::Receiver<Option<Answer>> {
+        let mut hosts = self.hosts.lock();
+        if hosts.len() >= MAX_NAMES && !hosts.contains_key(name) {
+            hosts.retain(|_, host| host.is_pending(now));
+        }
+        let host = hosts.entry(name.to_owned()).or_default();
+        // Subscribes before the check, so that no answer slips in between.
+        let answers = host.answer.subscribe();
+        if host.is_pending(now) {
+            return answers;
+        }
+        // Callers read the clock before they take the lock, and answers are ordered by this time.
+        let asked = host.asked.map_or(now, |earlier| earlier.max(now));
+        host.asked = Some(asked);
+        let sender = host.answer.clone();
+        let look_up = Arc::clone(&self.look_up);
+        let name = name.to_owned();
+        spawn_blocking(move || {
+            let found = look_up(&name).map_err(|error| error.to_string());
+            // Outlasts the next lookup if that is as slow. So quick DNS is hardly cached at all.
+            let fresh_until = Instant::now() + 2 * asked.elapsed();
+            sender.send_if_modified(|last| {
+                let is_newest = last.as_ref().is_none_or(|last| last.asked <= asked);
+                if is_newest {
+                    *last = Some(Answer { asked, found, fresh_until });
+                }
+                is_newest
+            })
+        });
+        answers
+    }
+}
+
+/// Returns the last result for a name, however old it is; no addresses before the first one.
+fn last_found(answers: &watch::Receiver<Option<Answer>>) -> Result<Vec<SocketAddr>, String> {
+    answers.borrow().as_ref().map_or(Ok(Vec::new()), |answer| answer.found.clone())
+}
+
+/// Resolver for the calls of one pool of connections.
+pub(super) struct Resolver {
+    /// Address of the open stream to the peer, if the pool belongs to one.
+    pub known: Option<SocketAddr>,
     pub lookups: Lookups,
 }
 
-impl Resolve for KnownAddressFirst {
+impl Resolve for Resolver {
+    /// Returns the addresses to try, in order. hyper replaces port 0 with that of the URL (`set_port`).
     fn resolve(&self, name: Name) -> Resolving {
-        let host = (name.as_str().to_owned(), self.known.port());
-        let found = self.lookups.refresh(host, |host| host.to_socket_addrs().map(Vec::from_iter));
-        // Takes only one, because hyper divides the timeout among all (`ConnectingTcpRemote`).
-        let others = found.into_iter().filter(|address| *address != self.known);
-        let fallback = others.choose(&mut rand::rng());
-        Box::pin(ready(Ok(Box::new(iter::once(self.known).chain(fallback)) as Addrs)))
+        let known = self.known;
+        let lookups = self.lookups.clone();
+        Box::pin(async move {
+            let Some(known) = known else {
+                let found = lookups.addresses(name.as_str(), Instant::now()).await?;
+                return Ok(Box::new(found.into_iter()) as Addrs);
+            };
+            let answers = lookups.refresh(name.as_str(), Instant::now());
+            let found = last_found(&answers).into_iter().flatten();
+            // Takes only one, because hyper divides the timeout among all (`ConnectingTcpRemote`).
+            let fallback = found.filter(|other| other.ip() != known.ip()).choose(&mut rand::rng());
+            Ok(Box::new(iter::once(known).chain(fallback)) as Addrs)
+        })
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::sync::mpsc;
+    use std::{pin::pin, sync::mpsc};
 
+    use futures_util::{FutureExt as _, poll};
     use metastore_harness::testing::eventually;
 
     use super::*;
 
+    const NAME: &str = "store-1";
+
+    /// Duration of a slow lookup, far longer than a test runs.
+    const DELAY: Duration = Duration::from_secs(1000);
+
+    fn address(host: u8) -> SocketAddr {
+        SocketAddr::from(([127, 0, 0, host], 0))
+    }
+
+    /// Returns lookups that each wait for one answer, and fail once the sender is dropped.
+    fn scripted() -> (Lookups, mpsc::Sender<SocketAddr>) {
+        let (dns, answers) = mpsc::channel();
+        let answers = Mutex::new(answers);
+        let look_up = move |_: &str| {
+            answers.lock().recv().map(|found| vec![found]).map_err(|_| io::Error::other("no host"))
+        };
+        (Lookups { look_up: Arc::new(look_up), hosts: Arc::default() }, dns)
+    }
+
     #[tokio::test]
-    async fn a_slow_lookup_holds_one_thread_and_its_late_answer_counts() {
-        let lookups = Lookups::default();
-        let host = || ("store-1".to_owned(), 2380);
-        let (answer, answered) = mpsc::channel();
-        assert_eq!(lookups.refresh(host(), move |_| Ok(answered.recv().unwrap())), []);
+    async fn attempts_share_one_lookup() {
+        let (lookups, dns) = scripted();
+        let now = Instant::now();
+        let mut first = pin!(lookups.addresses(NAME, now));
+        let mut second = pin!(lookups.addresses(NAME, now));
+        assert!(poll!(&mut first).is_pending() && poll!(&mut second).is_pending());
+        assert_eq!(lookups.hosts.lock()[NAME].answer.sender_count(), 2, "the host and one thread");
+        dns.send(address(2)).unwrap();
+        drop(dns);
+        assert_eq!(first.await, Ok(vec![address(2)]));
+        assert_eq!(second.await, Ok(vec![address(2)]));
+        assert_eq!(lookups.addresses(NAME, now + DELAY).await, Err("no host".to_owned()));
+    }
 
-        let (start, started) = mpsc::channel();
-        lookups.refresh(host(), move |_| {
-            start.send(()).unwrap();
-            Ok(Vec::new())
-        });
-        assert!(started.recv().is_err(), "a second lookup has run");
+    #[tokio::test]
+    async fn a_late_answer_serves_later_attempts_for_a_while() {
+        let (lookups, dns) = scripted();
+        let attempt = |at| lookups.addresses(NAME, at).now_or_never();
+        let now = Instant::now();
+        assert_eq!(attempt(now.checked_sub(DELAY).unwrap()), None);
+        let mut answers = lookups.hosts.lock()[NAME].answer.subscribe();
+        dns.send(address(2)).unwrap();
+        answers.changed().await.unwrap();
+        assert_eq!(attempt(now + DELAY), Some(Ok(vec![address(2)])));
+        assert_eq!(attempt(now + 3 * DELAY), None);
+    }
 
-        let address = SocketAddr::from(([127, 0, 0, 2], 2380));
-        answer.send(vec![address]).unwrap();
-        let last_answer = async || lookups.refresh(host(), |_| Ok(Vec::new())).pop();
-        assert_eq!(eventually("the late answer", last_answer).await, address);
+    #[tokio::test]
+    async fn a_known_address_comes_first_and_waits_for_no_lookup() {
+        let (lookups, dns) = scripted();
+        let resolver = Resolver { known: Some(address(1)), lookups: lookups.clone() };
+        let attempt = || resolver.resolve(NAME.parse().unwrap()).now_or_never().unwrap().unwrap();
+        assert!(attempt().eq([address(1)]));
+        let mut answers = lookups.hosts.lock()[NAME].answer.subscribe();
+        dns.send(address(2)).unwrap();
+        answers.changed().await.unwrap();
+        assert!(attempt().eq([address(1), address(2)]));
+    }
+
+    #[tokio::test]
+    async fn a_hanging_lookup_is_overtaken_and_its_answer_ignored() {
+        let (broken, dns) = scripted();
+        let repaired = Lookups { look_up: Arc::new(|_| Ok(vec![address(2)])), ..broken.clone() };
+        let now = Instant::now();
+        let answers = broken.refresh(NAME, now);
+        repaired.refresh(NAME, now + RETRY_AFTER);
+        eventually("the second answer", async || last_found(&answers).ok()?.pop()).await;
+        drop(dns);
+        let senders = || broken.hosts.lock()[NAME].answer.sender_count();
+        eventually("the end of both threads", async || (senders() == 1).then_some(())).await;
+        assert_eq!(last_found(&answers), Ok(vec![address(2)]));
+    }
+
+    #[tokio::test]
+    async fn finished_lookups_do_not_pile_up() {
+        let (lookups, dns) = scripted();
+        for number in 0..2 * MAX_NAMES {
+            dns.send(address(2)).unwrap();
+            lookups.addresses(&format!("store-{number}"), Instant::now()).await.unwrap();
+        }
+        assert!(lookups.hosts.lock().len() <= MAX_NAMES);
     }
 }

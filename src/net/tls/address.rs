@@ -10,12 +10,13 @@ use std::{
     collections::HashMap,
     net::IpAddr,
     sync::{Arc, Weak},
+    time::Instant,
 };
 
 use parking_lot::Mutex;
-use tokio::net::lookup_host;
 
 use super::reverse_lookup::has_name;
+use crate::net::resolver::Lookups;
 
 /// All inputs of the comparison.
 #[derive(PartialEq, Eq, Hash)]
@@ -33,17 +34,20 @@ pub(crate) struct AddressProof;
 
 /// Proofs that open connections hold.
 #[derive(Default)]
-// Needs a lock, because every connection has a task. Never held during a lookup.
-pub(super) struct AddressProofs(Mutex<HashMap<Claim, Weak<AddressProof>>>);
+pub(super) struct AddressProofs {
+    // Needs a lock, because every connection has a task. Never held during a lookup.
+    held: Mutex<HashMap<Claim, Weak<AddressProof>>>,
+    lookups: Lookups,
+}
 
 impl AddressProofs {
     /// Returns the proof of an open connection, or else [`check`]s the claim.
     pub(super) async fn prove(&self, claim: Claim) -> Result<Arc<AddressProof>, String> {
-        if let Some(proof) = self.0.lock().get(&claim).and_then(Weak::upgrade) {
+        if let Some(proof) = self.held.lock().get(&claim).and_then(Weak::upgrade) {
             return Ok(proof);
         }
-        check(&claim.addresses, &claim.dns_names, claim.from).await?;
-        let mut proofs = self.0.lock();
+        check(&self.lookups, &claim.addresses, &claim.dns_names, claim.from).await?;
+        let mut proofs = self.held.lock();
         proofs.retain(|_, proof| proof.strong_count() > 0);
         // Another connection may have been checked meanwhile, and may last longer.
         let shared = proofs.entry(claim).or_default();
@@ -58,7 +62,12 @@ impl AddressProofs {
 ///
 /// # Errors
 /// Returns the reason, as Go words it.
-async fn check(addresses: &[IpAddr], dns_names: &[String], address: IpAddr) -> Result<(), String> {
+async fn check(
+    lookups: &Lookups,
+    addresses: &[IpAddr],
+    dns_names: &[String],
+    address: IpAddr,
+) -> Result<(), String> {
     if (addresses.is_empty() && dns_names.is_empty()) || addresses.contains(&address) {
         return Ok(());
     }
@@ -69,8 +78,8 @@ async fn check(addresses: &[IpAddr], dns_names: &[String], address: IpAddr) -> R
     }
     // A wildcard has no address, so only the name of the address can match it.
     for name in dns_names.iter().filter(|name| !name.starts_with("*.")) {
-        let found = lookup_host((name.as_str(), 0)).await;
-        if found.is_ok_and(|mut found| found.any(|found| found.ip().to_canonical() == address)) {
+        let found = lookups.addresses(name, Instant::now()).await;
+        if found.is_ok_and(|found| found.iter().any(|found| found.ip().to_canonical() == address)) {
             return Ok(());
         }
     }
@@ -94,12 +103,13 @@ mod tests {
 
     #[tokio::test]
     async fn a_certificate_must_name_the_address_or_a_host_name_of_it() {
+        let lookups = Lookups::default();
         let here = IpAddr::from([127, 0, 0, 1]);
         let elsewhere = IpAddr::from([10, 0, 0, 1]);
-        assert_eq!(check(&[], &[], here).await, Ok(()));
-        assert_eq!(check(&[elsewhere, here], &[], here).await, Ok(()));
-        assert_eq!(check(&[elsewhere], &["localhost".to_owned()], here).await, Ok(()));
-        let other = check(&[elsewhere], &[], here).await;
+        assert_eq!(check(&lookups, &[], &[], here).await, Ok(()));
+        assert_eq!(check(&lookups, &[elsewhere, here], &[], here).await, Ok(()));
+        assert_eq!(check(&lookups, &[elsewhere], &["localhost".to_owned()], here).await, Ok(()));
+        let other = check(&lookups, &[elsewhere], &[], here).await;
         let told = "x509: certificate is valid for 10.0.0.1, not 127.0.0.1";
         assert_eq!(other, Err(told.to_owned()));
     }
@@ -116,7 +126,7 @@ mod tests {
         assert!(proofs.prove(claim(elsewhere, here)).await.is_err());
         drop(proof);
         proofs.prove(claim(elsewhere, elsewhere)).await.unwrap();
-        assert!(!proofs.0.lock().contains_key(&claim(here, here)));
+        assert!(!proofs.held.lock().contains_key(&claim(here, here)));
     }
 
     #[test]
