@@ -2,6 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use slog::{Logger, info, warn};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::{
@@ -43,11 +44,26 @@ pub(super) struct LeaderTracker {
     term: u64,
     /// Forwarder to that leader, unless it is this member.
     forwarder: Option<Arc<Forwarder>>,
+    /// Whether the log's last word on forwarding is that it fails.
+    has_logged_failure: bool,
 }
 
 impl LeaderTracker {
     pub fn new(handle: Handle, directory: Directory) -> Self {
-        Self { handle, directory, term: 0, forwarder: None }
+        Self { handle, directory, term: 0, forwarder: None, has_logged_failure: false }
+    }
+
+    /// Logs when forwarding begins and ceases to fail. etcd's clients are told only "leader changed".
+    pub fn log_failure(&mut self, logger: &Logger) {
+        let forwarding = self.handle.check_forwarding();
+        match &forwarding {
+            Err(why) if !self.has_logged_failure => {
+                warn!(logger, "forwarding fails"; "error" => why)
+            }
+            Ok(()) if self.has_logged_failure => info!(logger, "forwarding no longer fails"),
+            _ => {}
+        }
+        self.has_logged_failure = forwarding.is_err();
     }
 
     /// Tells the forwarder of each message that shows its leader to be alive.

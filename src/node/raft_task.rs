@@ -111,6 +111,7 @@ impl RaftTask {
             if now >= next_tick {
                 self.replica.handle(Event::Tick, &mut effects)?;
                 self.leases.tick();
+                leader.log_failure(&self.snapshots.logger);
                 self.note_delay(now - next_tick);
                 // Ticks lost in a pause of the process are not made up for: the messages that wait
                 // must be handled before an election starts.

@@ -170,8 +170,10 @@ async fn a_follower_that_cannot_forward_is_unhealthy_until_it_can() {
     for page in ["/-/livez", "/livez", "/health?serializable=true"] {
         cluster.http(3).expect(200, Method::GET, page, "").await;
     }
+    cluster.node_mut(3).wait_log("cannot be forwarded to the leader, member 2").await;
 
     // No write arrives to make it try again.
     authority.issue("member-3", |_| {});
     cluster.node_mut(3).wait_ready().await;
+    cluster.node_mut(3).wait_log("forwarding no longer fails").await;
 }
