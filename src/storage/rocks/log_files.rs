@@ -87,7 +87,7 @@ pub(super) fn check_manifest(dir: &Path) -> Result<(), Fatal> {
 /// When the manifest is damaged or cannot be read.
 pub(super) fn check_checkpoint_manifest(dir: &Path) -> Result<(), Fatal> {
     let Some((number, path)) = manifest(dir)? else { return Ok(()) };
-    check(&path, number)?;
+    check_regular(&path)?;
     match File::open(&path).and_then(|file| is_intact(file, number)) {
         Ok(true) => Ok(()),
         Ok(false) => Err(Fatal::corrupt(format!("{} has a damaged record", path.display()))),
@@ -95,13 +95,16 @@ pub(super) fn check_checkpoint_manifest(dir: &Path) -> Result<(), Fatal> {
     }
 }
 
-/// Returns whether a file holds nothing but intact records.
+/// Returns whether a manifest holds nothing but intact records, none of a recyclable type.
 fn is_intact(mut file: impl Read, number: u64) -> io::Result<bool> {
     let mut block = Vec::with_capacity(BLOCK_BYTES);
     while file.by_ref().take(BLOCK_BYTES as u64).read_to_end(&mut block)? > 0 {
         let mut rest = &block[..];
         while rest.len() >= HEADER_BYTES {
             let Found::Record(bytes) = record(rest, number) else { return Ok(false) };
+            if is_numbered(rest[HEADER_BYTES - 1]) {
+                return Ok(false);
+            }
             rest = &rest[bytes..];
         }
         block.clear();
