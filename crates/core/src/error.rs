@@ -32,10 +32,12 @@ impl Fatal {
 
     /// Returns the failure for a read or write that the disk refused.
     pub fn storage(what: impl fmt::Display, cause: impl fmt::Display) -> Self {
-        Self::new(
-            format!("{what}: {cause}"),
-            "check the disk's health, free space and permissions, then start again",
-        )
+        let remedy = if cause.to_string().contains("Too many open files") {
+            "raise the limit on open files (ulimit -n), then start again"
+        } else {
+            "check the disk's health, free space and permissions, then start again"
+        };
+        Self::new(format!("{what}: {cause}"), remedy)
     }
 
     /// Returns the failure for stored data that contradict themselves.
@@ -162,5 +164,11 @@ mod tests {
         let text = fatal.to_string();
         assert!(!text.contains('\n'));
         assert!(text.starts_with("open raft/: IO error: No space left; check the disk"));
+    }
+
+    #[test]
+    fn the_limit_on_open_files_is_not_blamed_on_the_disk() {
+        let fatal = Fatal::storage("list snap/", "Too many open files (os error 24)");
+        assert!(fatal.remedy.contains("ulimit -n"), "{fatal}");
     }
 }

@@ -35,8 +35,6 @@ pub fn fatal(action: &str, dir: &Path, cause: &str) -> Fatal {
         Fatal::new(what, "let this user write there or give this node another --data-dir")
     } else if has(&["Not a directory", "is not directory", "File exists"]) {
         Fatal::new(what, "move the file away or give this node another --data-dir")
-    } else if has(&["Too many open files"]) {
-        Fatal::new(what, "raise the limit on open files (ulimit -n), then start again")
     } else if has(&["Column families not opened"]) {
         Fatal::new(what, "start it with the version of metastore that wrote it")
     } else {
