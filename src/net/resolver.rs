@@ -24,9 +24,9 @@ use tokio::{sync::watch, task::spawn_blocking};
 /// Number of names from which on finished lookups are forgotten, far more than a cluster has members.
 const MAX_NAMES: usize = 64;
 
-/// Time after which a lookup that hangs is repeated beside it. It may hang for a minute, and sees no
-/// repair of `/etc/hosts` or `/etc/resolv.conf`.
-const RETRY_AFTER: Duration = Duration::from_secs(5);
+/// Time before another lookup of a name, for each one that hangs. So a lost packet costs little, and
+/// lookups that hang for a minute hold about eleven threads.
+const RETRY_AFTER: Duration = Duration::from_millis(500);
 
 /// Blocking function that returns the addresses of a name, with port 0.
 type LookUp = dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync;
@@ -60,7 +60,9 @@ impl Host {
     /// Returns whether a lookup runs that is recent enough to be shared.
     fn is_pending(&self, now: Instant) -> bool {
         let answered = self.answer.borrow().as_ref().map(|answer| answer.asked);
-        answered < self.asked && self.asked.is_some_and(|asked| now < asked + RETRY_AFTER)
+        // Each thread holds a clone of the sender.
+        let running = self.answer.sender_count() as u32 - 1;
+        answered < self.asked && self.asked.is_some_and(|asked| now < asked + RETRY_AFTER * running)
     }
 }
 

@@ -8,15 +8,20 @@
 
 use std::{
     collections::HashMap,
+    future::ready,
     net::IpAddr,
     sync::{Arc, Weak},
     time::Instant,
 };
 
+use futures_util::{StreamExt as _, stream};
 use parking_lot::Mutex;
 
 use super::reverse_lookup::has_name;
 use crate::net::resolver::Lookups;
+
+/// Number of a certificate's names that are looked up at once, so that one that hangs delays no other.
+const MAX_LOOKUPS: usize = 16;
 
 /// All inputs of the comparison.
 #[derive(PartialEq, Eq, Hash)]
@@ -77,16 +82,20 @@ async fn check(
         return Err(format!("x509: certificate is valid for {valid}, not {address}"));
     }
     // A wildcard has no address, so only the name of the address can match it.
-    for name in dns_names.iter().filter(|name| !name.starts_with("*.")) {
-        let found = lookups.addresses(name, Instant::now()).await;
-        if found.is_ok_and(|found| found.iter().any(|found| found.ip().to_canonical() == address)) {
-            return Ok(());
-        }
+    let hosts = dns_names.iter().filter(|name| !name.starts_with("*."));
+    let hosts: Vec<_> = hosts.map(|name| leads_to(lookups, name, address)).collect();
+    if stream::iter(hosts).buffer_unordered(MAX_LOOKUPS).any(ready).await {
+        return Ok(());
     }
     if has_name(address, |name| dns_names.iter().any(|pattern| matches(pattern, name))).await {
         return Ok(());
     }
     Err(format!("tls: {address:?} does not match any of DNSNames {dns_names:?}"))
+}
+
+async fn leads_to(lookups: &Lookups, name: &str, address: IpAddr) -> bool {
+    let found = lookups.addresses(name, Instant::now()).await;
+    found.is_ok_and(|found| found.iter().any(|found| found.ip().to_canonical() == address))
 }
 
 fn matches(pattern: &str, name: &str) -> bool {
