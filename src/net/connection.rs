@@ -70,7 +70,17 @@ pub trait Service: Clone + Send + Sync + 'static {
         request: Request,
         tally: &RequestCount,
     ) -> impl Future<Output = (Response, Self::Held)> + Send;
+
+    /// Returns what the greeting of a new HTTP/2 connection, its first SETTINGS frame, has to wait for.
+    /// A request ends the wait.
+    fn greeting_delay(&self) -> Option<BoxFuture<'static, ()>> {
+        None
+    }
 }
+
+/// Extension of a response that closes its connection after the requests in progress.
+#[derive(Debug, Clone, Copy)]
+pub struct GoAway;
 
 /// Resources that an answer occupies while it is being sent.
 pub trait Held: Send + Sync + 'static {
@@ -353,6 +363,9 @@ impl<S: Service> hyper::service::Service<Request<Incoming>> for Answers<S> {
         Box::pin(async move {
             let tally = &under_way.0.tally;
             let (mut answer, held) = service.answer(request, tally).await;
+            if answer.extensions().get::<GoAway>().is_some() {
+                under_way.0.closing.cancel();
+            }
             if let Some(takeover) = answer.extensions_mut().remove::<Takeover>() {
                 successor.set(takeover, (under_way, held));
                 return Ok(answer);

@@ -14,6 +14,7 @@ use std::{
 };
 
 use bytes::{Buf as _, Bytes};
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
@@ -110,11 +111,28 @@ pub(crate) struct Noted {
     connection: Arc<Connection>,
     /// Unsent rest of the answer that replaces hyper's own error.
     explained: Bytes,
+    greeting_delay: Option<BoxFuture<'static, ()>>,
 }
 
 impl Noted {
-    pub(crate) fn new(socket: Socket, connection: Arc<Connection>) -> Self {
-        Self { socket, connection, explained: Bytes::new() }
+    pub(crate) fn new(
+        socket: Socket,
+        connection: Arc<Connection>,
+        greeting_delay: Option<BoxFuture<'static, ()>>,
+    ) -> Self {
+        Self { socket, connection, explained: Bytes::new(), greeting_delay }
+    }
+
+    /// Waits until the first bytes may be written. A request needs no waker of its own, because the
+    /// task that reads it also writes.
+    fn poll_greeting_delay(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if let Some(delay) = &mut self.greeting_delay
+            && self.connection.opening().0.lock().stage == Stage::Unknown
+        {
+            ready!(delay.as_mut().poll(cx));
+        }
+        self.greeting_delay = None;
+        Poll::Ready(())
     }
 
     /// Replaces the last answer of a connection if it is an error without a reason. Returns the
@@ -171,6 +189,7 @@ impl AsyncWrite for Noted {
         if let Some(bytes) = self.explain(&[io::IoSlice::new(buffer)]) {
             return Poll::Ready(Ok(bytes));
         }
+        ready!(self.poll_greeting_delay(cx));
         let written = Pin::new(&mut self.socket).poll_write(cx, buffer);
         self.note_write(&written);
         written
@@ -184,6 +203,7 @@ impl AsyncWrite for Noted {
         if let Some(bytes) = self.explain(buffers) {
             return Poll::Ready(Ok(bytes));
         }
+        ready!(self.poll_greeting_delay(cx));
         let written = Pin::new(&mut self.socket).poll_write_vectored(cx, buffers);
         self.note_write(&written);
         written

@@ -35,7 +35,7 @@ use crate::{config::Side, error::Fatal};
 
 pub use super::{
     bind::{Sockets, Unbound, bind, bind_peers, bind_when_named, try_bind},
-    connection::{Expendable, Held, RequestCount, Service},
+    connection::{Expendable, GoAway, Held, RequestCount, Service},
     stream_resets::Reports,
 };
 
@@ -319,26 +319,27 @@ impl<S: Service> Server<S> {
         let mut requests = Requests::default();
         let builder = builder(&self.timeouts, self.capacity.streams, requests.arrivals());
         let (service, min_ping) = (self.service.clone(), self.capacity.min_ping);
-        let (shutdown, kill) = (self.shutdown.clone(), self.kill.clone());
+        let kill = self.kill.clone();
         let header = self.timeouts.header;
         let reports = self.reports.clone();
         let (time_limit, arrivals) = (self.timeouts.answer, requests.arrivals());
-        let connection = Connection::new(slot, time_limit, shutdown.clone(), arrivals);
+        let connection = Connection::new(slot, time_limit, self.shutdown.child_token(), arrivals);
         let (busy, acceptor) = (Arc::clone(&connection), self.acceptor.clone());
         giving_way(move || busy.is_shared(), async move {
             let from = client.from;
-            let accepted = accept(&acceptor, client, &connection, &shutdown, &reports.logger).await;
+            let accepted = accept(&acceptor, client, &connection, &reports.logger).await;
             let Some(accepted) = accepted else { return };
             let Accepted { socket, identity, plain, lapse, address_proof: _held } = accepted;
+            let socket = Noted::new(socket, Arc::clone(&connection), service.greeting_delay());
             let successor = Successor::default();
             let (kept, next) = (Arc::clone(&connection), successor.clone());
             let service = Answers::new(kept, service, next, Origin(from), identity);
-            let (socket, outgoing) = gathering(Noted::new(socket, Arc::clone(&connection)));
+            let (socket, outgoing) = gathering(socket);
             let incoming = Received::new(QuotaLimited::new(socket.clone(), requests.read_quota()));
             let on_reset = reports.on_reset(from);
             let socket = TokioIo::new(PingLimited::new(join(incoming, socket), min_ping, on_reset));
             let mut served = pin!(builder.serve_connection_with_upgrades(socket, service));
-            let mut events = events(&connection, header, &shutdown, &kill);
+            let mut events = events(&connection, header, &kill);
             events.extend(plain.into_iter().flat_map(until_only_tls));
             events.extend(lapse.map(|lapse| lapse.occurred().map(|_| Event::Over).boxed()));
             let (mut ended, mut after_http) = (None, None::<BoxFuture<'_, ()>>);
@@ -390,7 +391,6 @@ async fn accept(
     acceptor: &Acceptor,
     client: Connected,
     connection: &Connection,
-    shutdown: &CancellationToken,
     logger: &Logger,
 ) -> Option<Accepted> {
     if let Err(error) = prepare(&client.stream) {
@@ -399,7 +399,7 @@ async fn accept(
     tokio::select! {
         biased;
         accepted = acceptor.accept(client) => accepted,
-        () = shutdown.cancelled() => None,
+        () = connection.closing().cancelled() => None,
         () = connection.pushed_out() => None,
     }
 }
@@ -409,11 +409,10 @@ async fn accept(
 fn events<'a>(
     connection: &'a Connection,
     header: Duration,
-    shutdown: &'a CancellationToken,
     kill: &'a CancellationToken,
 ) -> FuturesUnordered<BoxFuture<'a, Event>> {
     FuturesUnordered::from_iter([
-        shutdown.cancelled().map(|()| Event::Closing).boxed(),
+        connection.closing().cancelled().map(|()| Event::Closing).boxed(),
         connection.pushed_out().map(|()| Event::PushedOut).boxed(),
         untaken(connection),
         connection.opening().overdue(header).map(|()| Event::Over).boxed(),

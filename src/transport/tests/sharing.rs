@@ -36,15 +36,19 @@ pub(super) struct Frame {
 
 /// Returns the next frame of an HTTP/2 connection, which must still be open.
 pub(super) async fn next_frame(reading: &mut (impl tokio::io::AsyncRead + Unpin)) -> Frame {
+    let frame = any_frame(reading).await;
+    assert_ne!(frame.kind, GO_AWAY, "the connection is ended: {frame:?}");
+    frame
+}
+
+pub(super) async fn any_frame(reading: &mut (impl tokio::io::AsyncRead + Unpin)) -> Frame {
     let mut head = [0; 9];
     let read = time::timeout(TIMEOUT, reading.read_exact(&mut head)).await;
     read.expect("a frame in time").expect("the connection stands");
     let [a, b, c, kind, flags, stream @ ..] = head;
     let mut payload = vec![0; u32::from_be_bytes([0, a, b, c]) as usize];
     reading.read_exact(&mut payload).await.expect("a payload");
-    let frame = Frame { kind, flags, stream: u32::from_be_bytes(stream), payload };
-    assert_ne!(frame.kind, GO_AWAY, "the connection is ended: {frame:?}");
-    frame
+    Frame { kind, flags, stream: u32::from_be_bytes(stream), payload }
 }
 
 /// Returns a HEADERS frame for POST / on a stream. The body follows.

@@ -15,7 +15,7 @@ use tokio::{
 
 use super::{
     listening::{GET, SHORT, connect, read_to_end, serve},
-    sharing::{DATA, HEADERS, RESET, next_frame},
+    sharing::{DATA, GO_AWAY, HEADERS, RESET, any_frame, next_frame},
     *,
 };
 use crate::net::listener::{Held, RequestCount, Service as Answering};
@@ -95,6 +95,58 @@ impl Answering for Restful {
         let body = body.into_response();
         (body, MayRest(request.uri().path() == "/rests"))
     }
+}
+
+/// Service that never greets by itself, and closes each connection that it answers.
+#[derive(Clone, Default)]
+struct Diverting {
+    is_greeting_due: CancellationToken,
+}
+
+impl Answering for Diverting {
+    type Held = ();
+
+    async fn answer(&self, _: Request, _: &RequestCount) -> (Response, ()) {
+        (axum::Extension(listener::GoAway).into_response(), ())
+    }
+
+    fn greeting_delay(&self) -> Option<futures_util::future::BoxFuture<'static, ()>> {
+        let is_due = self.is_greeting_due.clone();
+        Some(Box::pin(async move {
+            is_due.cancel();
+            std::future::pending().await
+        }))
+    }
+}
+
+#[tokio::test]
+async fn a_request_ends_the_delay_of_a_greeting_and_its_answer_may_close_the_connection() {
+    let (listener, port, _) = free_port();
+    let shutdown = CancellationToken::new();
+    let service = Diverting::default();
+    listener::serve(
+        listener,
+        service.clone(),
+        PLACES,
+        Timeouts::default(),
+        shutdown.clone(),
+        logger(),
+    )
+    .expect("a runtime");
+    let mut socket = connect(port).await;
+    socket.write_all(TAKES_NOTHING).await.expect("sent");
+    time::timeout(TIMEOUT, service.is_greeting_due.cancelled()).await.expect("a delay");
+    // Asks the system, because tokio may not have noticed new bytes yet.
+    let early = socket2::SockRef::from(&socket).peek(&mut [std::mem::MaybeUninit::uninit()]);
+    assert!(early.is_err(), "the greeting has not waited");
+
+    socket.write_all(&http2_get_path(1, "/")).await.expect("sent");
+    let mut missing = vec![HEADERS, GO_AWAY];
+    while !missing.is_empty() {
+        let frame = any_frame(&mut socket).await;
+        missing.retain(|kind| *kind != frame.kind);
+    }
+    assert!(!shutdown.is_cancelled(), "other connections go on");
 }
 
 /// Returns a HEADERS frame for GET of a path on a stream.
