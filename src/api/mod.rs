@@ -271,6 +271,10 @@ impl Service for Monitoring {
 impl Service for Api {
     type Held = Option<Permit>;
 
+    fn greeting_delay(&self) -> Option<BoxFuture<'static, ()>> {
+        self.protocols.etcd.greeting_delay()
+    }
+
     async fn answer(
         &self,
         mut request: Request,
@@ -281,6 +285,9 @@ impl Service for Api {
         // Boxed, so that the large future of one protocol is not moved around with requests to the
         // others.
         if let Some(method) = etcd::Method::of(&request) {
+            if let Some(refusal) = protocols.etcd.divert(method, &mut request) {
+                return (refusal, None);
+            }
             let credentials = if method.takes_password {
                 Credentials::of_call_with_password(request.headers(), request.extensions())
             } else {

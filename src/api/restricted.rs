@@ -11,6 +11,7 @@ use axum::{
     http::{StatusCode, Version, header::HOST, uri::Authority},
     response::{IntoResponse as _, Response},
 };
+use futures_util::future::BoxFuture;
 use slog::{Logger, warn};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -110,6 +111,10 @@ impl Held for (Option<Permit>, Option<OwnedSemaphorePermit>) {
 
 impl Service for Restricted {
     type Held = (Option<Permit>, Option<OwnedSemaphorePermit>);
+
+    fn greeting_delay(&self) -> Option<BoxFuture<'static, ()>> {
+        self.0.api.greeting_delay()
+    }
 
     async fn answer(&self, request: Request, tally: &RequestCount) -> (Response, Self::Held) {
         let Self(this) = self;

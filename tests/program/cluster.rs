@@ -5,6 +5,7 @@
 pub mod addresses;
 mod corruption;
 mod deletions;
+mod diversion;
 pub mod doubt;
 mod durability;
 mod faults;

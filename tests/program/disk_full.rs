@@ -53,7 +53,7 @@ fn node(disk: &Disk, logs: &Path) -> Node {
 }
 
 /// Returns bytes that RocksDB cannot compress.
-fn incompressible(length: usize) -> Vec<u8> {
+pub fn incompressible(length: usize) -> Vec<u8> {
     let mut state = 1_u64;
     let next = |_| {
         // Linear congruential generator from Numerical Recipes. Only its high bits are used.

@@ -446,7 +446,7 @@ impl Client {
 
 /// Returns whether a member gives nobody a token at present, although it can read its own state.
 fn cannot_log_in(error: &Error) -> bool {
-    error.says("no leader") || error.says("not supported for learner")
+    ["no leader", "not supported for learner", "has not joined"].iter().any(|text| error.says(text))
 }
 
 /// Makes a lost leader an unknown outcome for changes of members. Their answer lists the members,

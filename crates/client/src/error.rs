@@ -56,6 +56,8 @@ pub struct Error {
 
 /// Remedies, by a part of the server's message. Clients of etcd rely on these texts too.
 const REMEDIES: &[(&str, &str)] = &[
+    ("member is not ready", "wait for it, or name another member with --endpoints"),
+    ("supported for learner", "name a voter with --endpoints"),
     ("no leader", "see why with `metastore status`, or read with --stale"),
     ("read-only", "`metastore follow status` shows the role of the cluster"),
     ("standby", "`metastore follow status` shows the role of the cluster"),

@@ -3,12 +3,15 @@
 use std::sync::Arc;
 
 use axum::{body::Body, extract::Request, response::Response};
+use futures_util::future::BoxFuture;
 use slog::Logger;
 use tokio::sync::Semaphore;
 use tonic::{Status, codegen::Service as _, service::Routes};
 
 use super::{
-    Duration, Etcd, GrpcState, Method, Needs, encoded_aside,
+    Duration, Etcd, GrpcState, Method, Needs,
+    diversion::{self, Diversion},
+    encoded_aside,
     hashes::RecentHashes,
     kv::{self, Kv},
     leader, line,
@@ -16,9 +19,7 @@ use super::{
     refusal,
     replay::Replay,
     request_body::Bodies,
-    services, snapshot,
-    status::Error,
-    stream_end, watch,
+    services, snapshot, stream_end, watch,
 };
 use crate::{
     api::{
@@ -53,7 +54,7 @@ impl Calls {
         let etcd = Etcd {
             requester: nobody,
             shared: Arc::new(GrpcState {
-                replay: limits.is_etcd.then(|| Replay::follow(handle.clone())),
+                replay: Replay::follow(handle.clone(), limits.is_etcd),
                 handle,
                 limits,
                 metrics,
@@ -88,6 +89,22 @@ impl Calls {
         Recheck::new(self.etcd.shared.identities.clone(), admission, method.needs == Needs::Admin)
     }
 
+    /// Returns the refusal of a call that its client should take to another member. Leaves an optional
+    /// one in the request, for its service.
+    pub(in crate::api) fn divert(&self, method: Method, request: &mut Request) -> Option<Response> {
+        let diversion = Diversion::of(&self.etcd, method, request)?;
+        if diversion.is_optional {
+            request.extensions_mut().insert(diversion);
+            return None;
+        }
+        Some(diversion.into_response())
+    }
+
+    /// Returns what the greeting of a new connection waits for, if anything.
+    pub(in crate::api) fn greeting_delay(&self) -> Option<BoxFuture<'static, ()>> {
+        diversion::greeting_delay(&self.etcd)
+    }
+
     /// Answers one call.
     pub(in crate::api) async fn answer(&self, method: Method, mut request: Request) -> Response {
         let Some(meter) = self.meters.start(method) else {
@@ -101,16 +118,21 @@ impl Calls {
         if let Some(Unidentified::Rejected(why)) = &Admission::of(request.extensions()).failure
             && method.needs != Needs::Nothing
         {
-            return meter.follow(refusal(self.etcd.rejected(why.clone())));
-        }
-        if let Some(replay) = &self.etcd.shared.replay
-            && let Err(status) = replay.ended(self.etcd.handle().request_timeout()).await
-        {
+            // Clients take "no leader" for final, and the cluster of a joining member has one.
+            let status = match self.etcd.handle().is_joining() {
+                true => self.etcd.not_ready(why.clone()),
+                false => self.etcd.rejected(why.clone()),
+            };
             return meter.follow(refusal(status));
         }
-        let leadership = self.etcd.handle().leadership();
-        if leadership.learner && !method.for_learners {
-            return meter.follow(refusal(Error::NotForLearner.into()));
+        let replay = &self.etcd.shared.replay;
+        if let Err(status) = replay.ended(self.etcd.handle().request_timeout()).await {
+            return meter.follow(refusal(status));
+        }
+        if !method.for_learners
+            && let Err(status) = self.etcd.check_voter()
+        {
+            return meter.follow(refusal(status));
         }
         let needs_leader = leader::is_required(request.headers());
         if needs_leader && !Box::pin(self.etcd.handle().finds_leader()).await {

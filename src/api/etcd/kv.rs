@@ -9,7 +9,9 @@ use prost::Message;
 use tonic::Status;
 
 use super::{
-    Etcd, checks, encoded_aside, held, range_stream,
+    Etcd, checks,
+    diversion::Diversion,
+    encoded_aside, held, range_stream,
     status::{self, Error},
     unary::{self, question},
 };
@@ -49,12 +51,19 @@ impl Kv {
     pub(super) fn answer(
         &self,
         path: &'static str,
-        request: Request,
+        mut request: Request,
         requester: Requester,
     ) -> BoxFuture<'static, Result<Response, Status>> {
         let (etcd, most) = (self.etcd.acting_for(requester), self.max_request_bytes);
         match path.strip_prefix(PREFIX).unwrap_or_default() {
-            "Range" => Box::pin(async move { etcd.range(question(request, most).await?).await }),
+            "Range" => Box::pin(async move {
+                let diversion = request.extensions_mut().remove::<Diversion>();
+                let range: RangeRequest = question(request, most).await?;
+                if let Some(diversion) = diversion.filter(|_| !range.serializable) {
+                    return Ok(diversion.into_response());
+                }
+                etcd.range(range).await
+            }),
             "RangeStream" => {
                 Box::pin(async move { etcd.range_stream(question(request, most).await?).await })
             }
@@ -212,14 +221,10 @@ impl Etcd {
         if request.serializable {
             return self.read_stale().await;
         }
-        let check_voter = || match self.handle().leadership().learner {
-            true => Err(Error::NotForLearner),
-            false => Ok(()),
-        };
-        check_voter()?;
+        self.check_voter()?;
         let view = self.read_keys().await?;
         // Health checks use this read, and it may have waited until a new member became a learner.
-        check_voter()?;
+        self.check_voter()?;
         Ok(view)
     }
 

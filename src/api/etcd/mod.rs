@@ -8,6 +8,7 @@ mod auth;
 mod calls;
 mod checks;
 mod cluster;
+mod diversion;
 mod election;
 mod hashes;
 mod health;
@@ -64,12 +65,13 @@ use super::{
 };
 use crate::{
     error::{Fatal, Rejected},
-    machine::{Ruled, View},
+    machine::{Ruled, View, member},
     metrics::Metrics,
     net::body_guard::holding,
     node::{Handle, WatchControl, WatchNotices},
     proto::{
-        Caller, Outcome, Refused, command::Op, etcdserverpb::ResponseHeader, outcome::Result as Is,
+        Caller, Member, Outcome, Refused, command::Op, etcdserverpb::ResponseHeader,
+        outcome::Result as Is,
     },
     storage::rocks::RocksEngine,
 };
@@ -101,8 +103,7 @@ struct GrpcState {
     /// Allows one rewrite of the data at a time.
     reclaiming: Arc<Semaphore>,
     hashes: RecentHashes,
-    /// Present if the member was started as etcd.
-    replay: Option<Replay>,
+    replay: Replay,
 }
 
 impl Etcd {
@@ -272,6 +273,21 @@ impl Etcd {
         // Clients treat "no leader" as final. On any other error they go to another member.
         let is_stopping = self.handle().leadership().stopping;
         if is_stopping { Error::Stopped.into() } else { Error::NoLeader.into() }
+    }
+
+    /// Refuses a call at a learner. etcd's error for that ends watches for good, so a member that is
+    /// about to get its vote gives another.
+    fn check_voter(&self) -> Result<(), Status> {
+        let leadership = self.handle().leadership();
+        if !leadership.learner {
+            return Ok(());
+        }
+        let members = self.handle().members();
+        let own = member(&members, leadership.member_id);
+        if own.is_some_and(Member::stays_learner) {
+            return Err(Error::NotForLearner.into());
+        }
+        Err(self.not_ready(Rejected::NotApplied(diversion::JOINING.to_owned())))
     }
 
     /// Returns a view for a serializable read.

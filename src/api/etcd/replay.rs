@@ -1,4 +1,4 @@
-//! Holds calls back while a member replays its log.
+//! Follows the replay of the log after a start, and may hold calls back meanwhile.
 //!
 //! After a crash, the state database is as old as its last flush. etcd serves nobody until it has
 //! caught up, so its clients never see a member's own state go back in time.
@@ -12,12 +12,16 @@ use crate::node::Handle;
 
 /// The first catch-up of a member after its start.
 #[derive(Debug)]
-pub(super) struct Replay(CancellationToken);
+pub(super) struct Replay {
+    ended: CancellationToken,
+    /// Whether calls wait for the end.
+    is_awaited: bool,
+}
 
 impl Replay {
     /// Follows the catch-up. Without a leader, it ends after the request timeout, because stale
     /// reads are then the only ones possible.
-    pub(super) fn follow(handle: Handle) -> Self {
+    pub(super) fn follow(handle: Handle, is_awaited: bool) -> Self {
         let ended = CancellationToken::new();
         let guard = ended.clone().drop_guard();
         tokio::spawn(async move {
@@ -26,16 +30,24 @@ impl Replay {
                 tokio::time::sleep(handle.election_timeout() / 10).await;
             }
         });
-        Self(ended)
+        Self { ended, is_awaited }
     }
 
-    /// Waits for the end of the catch-up, for at most `time_limit`.
+    pub(super) fn has_ended(&self) -> bool {
+        self.ended.is_cancelled()
+    }
+
+    pub(super) fn holds_calls(&self) -> bool {
+        self.is_awaited && !self.has_ended()
+    }
+
+    /// Waits while calls are held back, for at most `time_limit`.
     pub(super) async fn ended(&self, time_limit: Duration) -> Result<(), Status> {
-        if self.0.is_cancelled() {
+        if !self.holds_calls() {
             return Ok(());
         }
         // Boxed, so that it does not enlarge the future of every call.
-        Box::pin(tokio::time::timeout(time_limit, self.0.cancelled())).await.map_err(|_| {
+        Box::pin(tokio::time::timeout(time_limit, self.ended.cancelled())).await.map_err(|_| {
             Status::unavailable("etcdserver: this member is not ready: it is catching up")
         })
     }

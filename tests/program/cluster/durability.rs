@@ -129,7 +129,7 @@ async fn whole_cluster_killed_at_once_loses_nothing_acknowledged() {
 
 /// Writes until every live node has compacted its log beyond `last_index`, so that a follower at
 /// that index needs a snapshot.
-async fn write_past(cluster: &Cluster, last_index: u64) {
+pub async fn write_past(cluster: &Cluster, last_index: u64) {
     let endpoints = cluster.endpoints();
     let fill = async |endpoint: &Endpoint, n: usize| {
         endpoint.put(&format!("fill{n}"), &"x".repeat(100)).await;

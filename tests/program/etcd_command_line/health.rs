@@ -1,6 +1,11 @@
 //! Tests of the pages and calls that scripts wait for while a member joins.
 
-use std::os::unix::net::UnixDatagram;
+use std::{
+    io::{Read as _, Write as _},
+    net::TcpStream,
+    os::unix::net::UnixDatagram,
+    time::{Duration, Instant},
+};
 
 use futures_util::future::join_all;
 use metastore::proto::grpc::health::v1::{
@@ -10,7 +15,13 @@ use reqwest::Method;
 use serde_json::json;
 use tonic::transport::Channel;
 
-use crate::etcd_command_line::{Running, member::READY, process::eventually, site::Site, wait_for};
+use crate::etcd_command_line::{
+    Running,
+    member::READY,
+    process::{DEADLINE, eventually},
+    site::Site,
+    wait_for,
+};
 
 /// The leader promotes a member with a heartbeat, so this leaves time to see the learner.
 const SLOW: [&str; 2] = ["--heartbeat-interval=600", "--election-timeout=3000"];
@@ -124,6 +135,19 @@ async fn a_member_that_was_added_as_a_voter_is_healthy_only_with_its_vote() {
     assert!(early.is_empty(), "{early:?}");
 }
 
+/// The error of a learner would end a client's watches for good.
+#[tokio::test]
+async fn a_member_that_was_added_as_a_voter_refuses_calls_only_as_unavailable() {
+    let joining = Joining::start(false, "existing").await;
+    let endpoint = joining.site.endpoint(1);
+    eventually("a write", async || {
+        let reply = endpoint.request(Method::POST, "/v3/kv/put", r#"{"key":"YQ=="}"#).await.ok()?;
+        assert!(reply.status == 200 || reply.status == 503, "{}", reply.text());
+        (reply.status == 200).then_some(())
+    })
+    .await;
+}
+
 #[tokio::test]
 async fn an_added_member_with_the_flags_of_a_founder_gives_no_sign() {
     let joining = Joining::start(false, "new").await;
@@ -132,6 +156,21 @@ async fn an_added_member_with_the_flags_of_a_founder_gives_no_sign() {
     for sign in [Sign::Page("/health?serializable=true"), Sign::GrpcCheck, Sign::Systemd] {
         assert_eq!(joining.shows(sign).await, None, "{sign:?}");
     }
+}
+
+#[tokio::test]
+async fn a_member_that_cannot_join_greets_late() {
+    let joining = Joining::start(false, "new").await;
+    wait_for(&joining.site.endpoint(1), "/livez").await;
+    joining.site.place.logged("log-1", "cluster ID mismatch").await;
+    let url = joining.site.client_url(1);
+    let started = Instant::now();
+    let mut socket = TcpStream::connect(url.trim_start_matches("http://")).expect("a connection");
+    socket.set_read_timeout(Some(DEADLINE)).expect("a socket");
+    socket.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").expect("send the preface");
+    socket.read_exact(&mut [0]).expect("a greeting");
+    // A lower bound holds on a machine of any speed.
+    assert!(started.elapsed() > Duration::from_secs(1));
 }
 
 #[tokio::test]

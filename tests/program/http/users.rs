@@ -186,7 +186,7 @@ async fn a_joining_member_takes_nobody_for_an_administrator() {
         let answer = connection.answer(false).await;
         // The member is a learner for a moment after its first state, and then refuses most calls.
         let body = String::from_utf8_lossy(&answer.body);
-        let is_refused = ["user name is empty", "for learner"].iter().any(|it| body.contains(it));
+        let is_refused = ["user name is empty", "not joined"].iter().any(|it| body.contains(it));
         assert!(answer.status == 401 || is_refused, "{request}: {} {body}", answer.status);
     }
 }

@@ -89,10 +89,10 @@ pub fn ended(status: &Status) -> std::result::Result<End, String> {
             Code::Unavailable,
             "etcdserver: no leader" | "etcdserver: leader changed" | "etcdserver: server stopped"
         ) | (Code::ResourceExhausted, "etcdserver: too many requests")
-            // A member that heals itself is a learner for a moment, and refuses calls at once.
+            // Earlier versions answer so while they join.
             | (Code::FailedPrecondition, "etcdserver: rpc not supported for learner")
     );
-    if not_applied {
+    if not_applied || status.message().starts_with("etcdserver: this member is not ready") {
         return Ok(End::NotApplied);
     }
     let of_connection = matches!(

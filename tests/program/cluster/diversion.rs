@@ -1,0 +1,94 @@
+//! Calls of etcd's Go client at a member that joins or catches up.
+
+use futures_util::stream;
+use metastore::proto::etcdserverpb::{
+    PutRequest, RangeRequest, kv_client::KvClient, lease_client::LeaseClient,
+};
+use reqwest::Method;
+use tonic::{Code, Request, Status, transport::Channel};
+
+use super::{
+    durability::write_past,
+    process::{Cluster, eventually},
+};
+use crate::disk_full::incompressible;
+
+/// Opens a connection for one call, because a diverted call closes it.
+fn channel(cluster: &Cluster, id: u64) -> Channel {
+    let url = format!("http://127.0.0.1:{}", cluster.node(id).client_port());
+    Channel::from_shared(url).expect("a URL").connect_lazy()
+}
+
+fn of_go_client<T>(message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    request.metadata_mut().insert("client-api-version", "3.7".parse().expect("a value"));
+    request
+}
+
+fn range(serializable: bool) -> RangeRequest {
+    RangeRequest { key: "key".into(), serializable, ..RangeRequest::default() }
+}
+
+#[track_caller]
+fn assert_unavailable<T>(answer: Result<T, Status>, text: &str) {
+    let status = answer.err().expect("a refusal");
+    assert!(status.code() == Code::Unavailable && status.message().contains(text), "{status}");
+}
+
+/// Checks that a member refuses a write and a linearizable read so that the Go client repeats them.
+async fn assert_diverts(cluster: &Cluster, id: u64, cause: &str) {
+    let kv = || KvClient::new(channel(cluster, id));
+    let put = PutRequest { key: "key".into(), ..PutRequest::default() };
+    assert_unavailable(kv().put(of_go_client(put)).await, "there is no connection available");
+    assert_unavailable(kv().range(of_go_client(range(false))).await, cause);
+}
+
+#[tokio::test]
+async fn a_joining_member_diverts_calls_until_it_has_joined() {
+    let mut cluster = Cluster::start(1).await;
+    let url = cluster.prepare_joiner(2).peer_url();
+    cluster.http(1).expect(204, Method::POST, "/2", &url).await;
+    cluster.node_mut(1).pause();
+    cluster.node_mut(2).spawn();
+    eventually("the client port", async || cluster.http(2).readyz().await).await;
+
+    assert_diverts(&cluster, 2, "has not joined").await;
+    let mut leases = LeaseClient::new(channel(&cluster, 2));
+    let keep_alives = leases.lease_keep_alive(of_go_client(stream::empty())).await;
+    assert_unavailable(keep_alives, "has not joined");
+    // Other clients wait, and are not told that the cluster has no leader.
+    let mut kv = KvClient::new(channel(&cluster, 2));
+    assert_unavailable(kv.range(range(true)).await, "this member is not ready");
+
+    cluster.node_mut(1).resume();
+    cluster.node_mut(2).wait_ready().await;
+    let read = async || kv.range(of_go_client(range(false))).await.ok();
+    assert_eq!(eventually("a read", read).await.get_ref().count, 0, "the write had no effect");
+}
+
+#[tokio::test]
+async fn a_member_that_catches_up_diverts_calls_and_serves_stale_reads() {
+    let options = [("--snapshot-count", "50"), ("--snapshot-send-rate", "1MiB")];
+    let mut cluster = Cluster::start_with(3, &options).await;
+    cluster.lead(1).await;
+    let last_index = cluster.http(1).status("last_index").await;
+    cluster.node_mut(3).kill();
+    // The snapshot takes far longer than the rest of this test.
+    let mut kv = KvClient::new(channel(&cluster, 1));
+    for (number, value) in incompressible(30 << 20).chunks(1 << 20).enumerate() {
+        let key = number.to_string().into();
+        let put = PutRequest { key, value: value.to_vec().into(), ..PutRequest::default() };
+        kv.put(put).await.expect("a write");
+    }
+    write_past(&cluster, last_index + 10).await;
+    cluster.node_mut(3).spawn();
+    eventually("member 3 knows its leader", async || {
+        cluster.http(3).try_status().await?["leader_id"].as_u64().filter(|leader| *leader != 0)
+    })
+    .await;
+
+    assert_diverts(&cluster, 3, "it is catching up").await;
+    let stale = KvClient::new(channel(&cluster, 3)).range(of_go_client(range(true))).await;
+    stale.expect("the member's own state");
+    assert_eq!(cluster.http(1).get("key").await, None);
+}
