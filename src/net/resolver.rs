@@ -28,6 +28,10 @@ const MAX_NAMES: usize = 64;
 /// lookups that hang for a minute hold about eleven threads.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 
+/// Minimum time for which an answer is used. It covers the calls of one step, such as a join, which
+/// would otherwise all have to be lucky while DNS loses packets.
+const MIN_FRESH: Duration = Duration::from_secs(2);
+
 /// Blocking function that returns the addresses of a name, with port 0.
 type LookUp = dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync;
 
@@ -111,8 +115,8 @@ impl Lookups {
         let name = name.to_owned();
         spawn_blocking(move || {
             let found = look_up(&name).map_err(|error| error.to_string());
-            // Outlasts the next lookup if that is as slow. So quick DNS is hardly cached at all.
-            let fresh_until = Instant::now() + 2 * asked.elapsed();
+            // Outlasts the next lookup if that is as slow.
+            let fresh_until = Instant::now() + MIN_FRESH.max(2 * asked.elapsed());
             sender.send_if_modified(|last| {
                 let is_newest = last.as_ref().is_none_or(|last| last.asked <= asked);
                 if is_newest {
