@@ -125,10 +125,23 @@ async fn status(client: &mut Client, out: &mut Output) -> Result<()> {
     let patience = if is_led { client.timeout } else { PROBE };
     // Members that answer may still be cut off from each other, so a read decides.
     if !matches!(timeout(patience, serves(&mut client.fork())).await, Ok(Ok(()))) {
+        if leader_serves(client, &rows).await {
+            let what =
+                format!("the cluster works, but {} serves no current data", client.endpoint());
+            return Err(Error::failed(what, "let it catch up, or name another with --endpoints"));
+        }
         let remedy = "start the members that are down, or check the network between them";
         return Err(Error::failed(format!("there is no working majority ({up})"), remedy));
     }
     printed
+}
+
+/// Returns whether the leader serves a linearizable read, which proves a majority.
+async fn leader_serves(client: &Client, rows: &[Value]) -> bool {
+    let leaders = rows.iter().filter(|row| row["role"] == "leader");
+    let urls: Vec<_> = leaders.filter_map(|row| row["url"].as_str().map(str::to_owned)).collect();
+    let Some(mut leader) = client.at(&urls) else { return false };
+    matches!(timeout(PROBE, serves(&mut leader)).await, Ok(Ok(())))
 }
 
 /// Names the endpoints that are not of the first one's cluster, because any command may fail over to them.
@@ -154,7 +167,9 @@ async fn warn_of_other_clusters(client: &Client) {
 /// Returns the state of each member.
 pub async fn rows(client: &mut Client) -> Result<Vec<Value>> {
     let members = match members::list(client, Mode::Local).await {
-        Err(error) if error.says("no leader") || error.says("did not answer") => {
+        Err(error)
+            if ["no leader", "not ready", "did not answer"].iter().any(|it| error.says(it)) =>
+        {
             return Err(waiting(client).await.unwrap_or(error));
         }
         listed => listed?,
