@@ -17,7 +17,7 @@ use futures_util::future::BoxFuture;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 
-use super::{Duration, Etcd, Method, refusal};
+use super::{Duration, Etcd, Method, refusal, watch};
 use crate::{
     api::{admission::Subject, auth::Credentials},
     error::Rejected,
@@ -29,12 +29,11 @@ use crate::{
 const GO_CLIENT_METADATA: &str = "client-api-version";
 
 /// Longest delay of a greeting. It outlasts the half second after which the Go client opens its
-/// keep-alives again, and the second after which metastore's client tries another member. It stays below
-/// the two seconds for which `etcdctl` dials.
-const GREETING_DELAY: time::Duration = time::Duration::from_millis(1500);
+/// keep-alives again, and stays below the second that Kubernetes gives a gRPC probe.
+const GREETING_DELAY: time::Duration = time::Duration::from_millis(750);
 
 /// Pause between two looks at whether a greeting still has to wait.
-const GREETING_POLL: time::Duration = time::Duration::from_millis(50);
+const GREETING_POLL: time::Duration = time::Duration::from_millis(25);
 
 /// Text after which the Go client repeats even a write (`isSafeRetryMutableRPC`). So it must never
 /// answer a write that has reached a service.
@@ -84,11 +83,11 @@ impl Diversion {
     }
 }
 
-/// Returns whether a voter may serve a method from an old state: local reads, watches, keep-alives and
-/// its own maintenance.
+/// Returns whether a voter may serve a method from an old state: local reads, keep-alives and its own
+/// maintenance. A watch would see nothing.
 fn works_while_behind(method: Method) -> bool {
     method.takes_password
-        || method.client_streams
+        || (method.client_streams && method.path != watch::PATH)
         || method.path.starts_with("/etcdserverpb.Maintenance/")
 }
 

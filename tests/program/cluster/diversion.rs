@@ -3,13 +3,14 @@
 use futures_util::stream;
 use metastore::proto::etcdserverpb::{
     PutRequest, RangeRequest, kv_client::KvClient, lease_client::LeaseClient,
+    watch_client::WatchClient,
 };
 use reqwest::Method;
 use tonic::{Code, Request, Status, transport::Channel};
 
 use super::{
     durability::write_past,
-    process::{Cluster, eventually},
+    process::{Cluster, eventually, metastore},
 };
 use crate::disk_full::incompressible;
 
@@ -35,12 +36,14 @@ fn assert_unavailable<T>(answer: Result<T, Status>, text: &str) {
     assert!(status.code() == Code::Unavailable && status.message().contains(text), "{status}");
 }
 
-/// Checks that a member refuses a write and a linearizable read so that the Go client repeats them.
+/// Checks that a member refuses a write, a linearizable read and a watch so that the Go client repeats them.
 async fn assert_diverts(cluster: &Cluster, id: u64, cause: &str) {
     let kv = || KvClient::new(channel(cluster, id));
     let put = PutRequest { key: "key".into(), ..PutRequest::default() };
     assert_unavailable(kv().put(of_go_client(put)).await, "there is no connection available");
     assert_unavailable(kv().range(of_go_client(range(false))).await, cause);
+    let mut watches = WatchClient::new(channel(cluster, id));
+    assert_unavailable(watches.watch(of_go_client(stream::empty())).await, cause);
 }
 
 #[tokio::test]
@@ -91,4 +94,8 @@ async fn a_member_that_catches_up_diverts_calls_and_serves_stale_reads() {
     let stale = KvClient::new(channel(&cluster, 3)).range(of_go_client(range(true))).await;
     stale.expect("the member's own state");
     assert_eq!(cluster.http(1).get("key").await, None);
+
+    let status = metastore(&["status", "--timeout=3s", "--endpoints", cluster.http(3).url()]);
+    let notes = String::from_utf8_lossy(&status.stderr);
+    assert!(!status.status.success() && notes.contains("the cluster works, but"), "{notes}");
 }

@@ -170,7 +170,7 @@ async fn a_member_that_cannot_join_greets_late() {
     socket.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").expect("send the preface");
     socket.read_exact(&mut [0]).expect("a greeting");
     // A lower bound holds on a machine of any speed.
-    assert!(started.elapsed() > Duration::from_secs(1));
+    assert!(started.elapsed() > Duration::from_millis(500));
 }
 
 #[tokio::test]
