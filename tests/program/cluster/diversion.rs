@@ -16,7 +16,7 @@ use crate::disk_full::incompressible;
 
 /// Opens a connection for one call, because a diverted call closes it.
 fn channel(cluster: &Cluster, id: u64) -> Channel {
-    let url = format!("http://127.0.0.1:{}", cluster.node(id).client_port());
+    let url = cluster.http(id).url().to_owned();
     Channel::from_shared(url).expect("a URL").connect_lazy()
 }
 
