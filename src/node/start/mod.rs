@@ -6,6 +6,7 @@
 //! | `disk` | durable state and durable effects of the lifecycle |
 //! | `surveys` | asks the other members for the lifecycle |
 //! | `restored` | creates the data directory of a cluster that starts from a backup |
+//! | `partial_dir` | holds those data until they are complete |
 //! | `new_member` | validates the member that a restore command creates |
 //! | `term` | term of a forced or restored cluster |
 //! | `passwords` | makes imported members agree on the hashes of passwords |
@@ -19,6 +20,7 @@ pub mod driver;
 pub mod interfaces;
 pub mod new_member;
 pub mod own_address;
+mod partial_dir;
 pub mod passwords;
 pub mod peer_port;
 pub mod peer_tls;

@@ -1,14 +1,14 @@
 //! Creates the data directory of a cluster that starts from restored data.
 
-use std::{
-    fs,
-    os::unix::fs::MetadataExt as _,
-    path::{Path, PathBuf},
-};
+use std::{fs, os::unix::fs::MetadataExt as _, path::Path};
 
 use raft::eraftpb::HardState;
 
-use super::{passwords::OWN_SALTS, term::term_after_break};
+use super::{
+    partial_dir::{PartialDir, irreplaceable, unusable},
+    passwords::OWN_SALTS,
+    term::term_after_break,
+};
 use crate::{
     config::member_data,
     error::Fatal,
@@ -16,7 +16,7 @@ use crate::{
     node::{data_dir::DataDir, etcd_member::store_member_id},
     proto::{Founder, FoundingRecord, Identity, Members},
     raftlog::{self, FOUNDING_POSITION, LogWriter, Persist, Recovered, Watermark},
-    storage::rocks::{RocksEngine, create_directory, sync_directory},
+    storage::rocks::RocksEngine,
 };
 
 /// Creates the data directory `root` of the only member of a new cluster. `fill` writes the data to
@@ -25,8 +25,8 @@ use crate::{
 /// nothing behind.
 ///
 /// # Errors
-/// When `root` holds files, when an earlier attempt was killed and left its directory, when the disk
-/// fails, and any error of `fill`.
+/// When `root` holds files, when another attempt is under way, when the disk fails,
+/// and any error of `fill`.
 pub fn found_restored<T, E: From<Fatal>>(
     root: &Path,
     id: u64,
@@ -101,8 +101,8 @@ pub fn create_complete<T, E: From<Fatal>>(
         let what = format!("the data directory {} exists already", root.display());
         return Err(Fatal::new(what, "name another --data-dir, or move it away").into());
     }
-    let making = PartialDir::begin(partial_dir(root))?;
-    let made = make(&making.dir)?;
+    let making = PartialDir::begin(root)?;
+    let made = make(&making.path)?;
     making.finish(root)?;
     Ok(made)
 }
@@ -113,19 +113,6 @@ fn check_replaceable(root: &Path) -> Result<(), Fatal> {
     let Ok(own) = root.symlink_metadata() else { return Ok(()) };
     let is_mounted = root.join("..").metadata().is_ok_and(|parent| parent.dev() != own.dev());
     if own.is_symlink() || is_mounted { Err(irreplaceable(root)) } else { Ok(()) }
-}
-
-fn irreplaceable(root: &Path) -> Fatal {
-    Fatal::new(
-        format!("{} is a mount point or a link, and cannot be replaced", root.display()),
-        "mount or link the volume at the --data-dir itself, or name another --data-dir",
-    )
-}
-
-fn partial_dir(root: &Path) -> PathBuf {
-    let mut name = root.components().as_path().as_os_str().to_owned();
-    name.push(".restoring");
-    PathBuf::from(name)
 }
 
 /// Checks that a `--data-dir` without a member is not the target of an unfinished import or restore.
@@ -147,13 +134,13 @@ pub fn check_no_restore(dir: &Path) -> Result<(), Fatal> {
 /// # Errors
 /// As [`check_no_restore`].
 pub fn check_not_restoring(root: &Path) -> Result<(), Fatal> {
-    let partial = partial_dir(root);
+    let partial = PartialDir::path_for(root);
     if !partial.is_dir() {
         return Ok(());
     }
     Err(Fatal::new(
         format!("{} exists: an import or restore is under way or was killed", partial.display()),
-        "wait for it, or delete that directory and repeat it",
+        "wait for it or repeat it; to start without its data, move that directory away",
     ))
 }
 
@@ -235,59 +222,6 @@ fn found_with_data<T>(
     Ok(filled)
 }
 
-/// Directory under construction, deleted on drop unless it is finished.
-struct PartialDir {
-    dir: PathBuf,
-    is_finished: bool,
-}
-
-impl PartialDir {
-    fn begin(dir: PathBuf) -> Result<Self, Fatal> {
-        if let Some(parent) = dir.parent() {
-            create_directory(parent).map_err(|e| unusable(parent, e))?;
-        }
-        match fs::create_dir(&dir) {
-            Ok(()) => Ok(Self { dir, is_finished: false }),
-            Err(e) if e.kind() == std::io::ErrorKind::AlreadyExists => Err(Fatal::new(
-                format!("{} exists: another restore is under way or was killed", dir.display()),
-                "delete it if no restore is under way",
-            )),
-            Err(e) => Err(unusable(&dir, e)),
-        }
-    }
-
-    fn finish(mut self, root: &Path) -> Result<(), Fatal> {
-        sync_directory(&self.dir)?;
-        fs::rename(&self.dir, root).map_err(|cause| match cause.kind() {
-            // A bind mount within one file system has the device of its parent.
-            std::io::ErrorKind::ResourceBusy => irreplaceable(root),
-            _ => unusable(root, cause),
-        })?;
-        self.is_finished = true;
-        match root.parent() {
-            Some(parent) if parent.as_os_str().is_empty() => sync_directory(Path::new(".")),
-            Some(parent) => sync_directory(parent),
-            None => Ok(()),
-        }
-    }
-}
-
-impl Drop for PartialDir {
-    fn drop(&mut self) {
-        if !self.is_finished {
-            // If anything is left, the next restore says how to remove it.
-            let _left = fs::remove_dir_all(&self.dir);
-        }
-    }
-}
-
-fn unusable(dir: &Path, cause: std::io::Error) -> Fatal {
-    Fatal::new(
-        format!("cannot create the data directory {}: {cause}", dir.display()),
-        "check that it can be written, or name another with --data-dir",
-    )
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -327,9 +261,5 @@ mod tests {
         let state = data_dir.open_state(&recovered.live_state.unwrap()).unwrap();
         let members = StateMachine::open(state).unwrap().members();
         assert_eq!((members.cluster_id, members.members.len()), (identity.cluster_id, 1));
-
-        fs::create_dir(dir.path().join("2.restoring")).unwrap();
-        let beside = found_restored(&dir.path().join("2"), 2, "http://a:1", fill).unwrap_err();
-        assert!(beside.remedy.contains("delete it"), "{beside}");
     }
 }
