@@ -10,7 +10,7 @@ use std::{error::Error as _, time::Duration};
 
 use futures_util::{Stream, StreamExt as _, stream::BoxStream};
 use hyper_util::rt::TokioIo;
-use metastore_proto::{PASSWORD_METADATA, STAMPS_METADATA};
+use metastore_proto::{FAILOVER_METADATA, PASSWORD_METADATA, STAMPS_METADATA};
 use prost::Message;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::io::InspectReader;
@@ -332,6 +332,9 @@ impl Client {
             // A member without a leader then refuses at once, and surely without effect.
             headers.insert("hasleader", http::HeaderValue::from_static("true"));
         }
+        if needs_leader && self.repeats {
+            headers.insert(FAILOVER_METADATA, http::HeaderValue::from_static("true"));
+        }
         if self.wants_stamps {
             headers.insert(STAMPS_METADATA, http::HeaderValue::from_static("true"));
         }
@@ -446,7 +449,8 @@ impl Client {
 
 /// Returns whether a member gives nobody a token at present, although it can read its own state.
 fn cannot_log_in(error: &Error) -> bool {
-    ["no leader", "not supported for learner", "has not joined"].iter().any(|text| error.says(text))
+    let signs = ["no leader", "not supported for learner", "has not joined", "is catching up"];
+    signs.iter().any(|sign| error.says(sign))
 }
 
 /// Makes a lost leader an unknown outcome for changes of members. Their answer lists the members,

@@ -4,7 +4,10 @@ use std::{error::Error as _, fmt};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use http::{HeaderName, HeaderValue, header::AUTHORIZATION};
-use metastore_proto::etcdserverpb::{AuthenticateRequest, AuthenticateResponse};
+use metastore_proto::{
+    FAILOVER_METADATA,
+    etcdserverpb::{AuthenticateRequest, AuthenticateResponse},
+};
 use tokio::{sync::Mutex, time::Instant};
 use tonic::metadata::{MetadataMap, MetadataValue};
 
@@ -108,6 +111,7 @@ impl Login {
         let mut metadata = MetadataMap::new();
         if !waits_for_leader {
             metadata.insert("hasleader", MetadataValue::from_static("true"));
+            metadata.insert(FAILOVER_METADATA, MetadataValue::from_static("true"));
         }
         let channel =
             channel(member.clone(), ReceivedBytes::default()).await.map_err(Trouble::Broken)?;
@@ -139,7 +143,7 @@ pub struct Pass {
     number: u64,
     is_valid: bool,
     value: Option<HeaderValue>,
-    /// Whether a login waits for an election to end. Otherwise it fails at once.
+    /// Whether a login waits for an election, or for its member to catch up. Otherwise it fails at once.
     pub(crate) waits_for_leader: bool,
     /// Whether a login waits for those of other clients, to share their token.
     pub(crate) waits_for_others: bool,

@@ -97,7 +97,7 @@ impl Calls {
             request.extensions_mut().insert(diversion);
             return None;
         }
-        Some(diversion.into_response())
+        Some(self.meters.start(method)?.follow(diversion.into_response()))
     }
 
     /// Returns what the greeting of a new connection waits for, if anything.

@@ -39,7 +39,7 @@ impl Etcd {
     pub(super) fn not_ready(&self, rejected: Rejected) -> Status {
         match rejected {
             Rejected::NotApplied(why) if !self.handle().leadership().stopping => {
-                Status::unavailable(format!("etcdserver: this member is not ready: {why}"))
+                super::status::not_ready(&why)
             }
             other => self.rejected(other),
         }

@@ -287,7 +287,7 @@ impl Etcd {
         if own.is_some_and(Member::stays_learner) {
             return Err(Error::NotForLearner.into());
         }
-        Err(self.not_ready(Rejected::NotApplied(diversion::JOINING.to_owned())))
+        Err(diversion::Obstacle::Joining.status())
     }
 
     /// Returns a view for a serializable read.

@@ -8,6 +8,7 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
+use super::diversion::Obstacle;
 use crate::node::Handle;
 
 /// The first catch-up of a member after its start.
@@ -47,8 +48,7 @@ impl Replay {
             return Ok(());
         }
         // Boxed, so that it does not enlarge the future of every call.
-        Box::pin(tokio::time::timeout(time_limit, self.ended.cancelled())).await.map_err(|_| {
-            Status::unavailable("etcdserver: this member is not ready: it is catching up")
-        })
+        let ended = Box::pin(tokio::time::timeout(time_limit, self.ended.cancelled()));
+        ended.await.map_err(|_| Obstacle::CatchingUp.status())
     }
 }

@@ -241,6 +241,11 @@ impl From<Error> for Status {
     }
 }
 
+/// Returns the status for a call that had no effect, and that another member may serve.
+pub(super) fn not_ready(why: &str) -> Status {
+    Status::unavailable(format!("etcdserver: this member is not ready: {why}"))
+}
+
 /// Returns the status for a rejected request, given the role of this node.
 pub fn rejected(rejected: Rejected, leadership: Leadership) -> Status {
     match rejected {

@@ -4,11 +4,13 @@ use std::{
     collections::VecDeque,
     convert::Infallible,
     task::{Context, Poll},
+    time::Duration,
 };
 
 use axum::http::header::CONTENT_TYPE;
 use futures_util::{StreamExt as _, future::BoxFuture, stream};
 use prost::Message as _;
+use tokio::time::sleep;
 use tonic::{
     Code, Status, Streaming,
     body::Body,
@@ -31,7 +33,7 @@ use crate::{
     machine::Right,
     node::{Enforcement, WatchControl, WatchNotices},
     proto::{
-        KeyRange, STAMPS_METADATA, Stamp, StampedWatchResponse,
+        FAILOVER_METADATA, KeyRange, STAMPS_METADATA, Stamp, StampedWatchResponse,
         etcdserverpb::{
             WatchCancelRequest, WatchCreateRequest, WatchRequest, WatchResponse,
             watch_create_request::FilterType, watch_request::RequestUnion,
@@ -45,6 +47,10 @@ pub(super) const PATH: &str = "/etcdserverpb.Watch/Watch";
 
 /// Watch id in responses for a watch that was not created, or for a whole stream.
 const NO_WATCH: i64 = -1;
+
+/// Silence after which a client that fails over is told its progress. It resumes from that revision, so
+/// only a compaction of newer ones can end its watch.
+const FAILOVER_PROGRESS: Duration = Duration::from_secs(1);
 
 /// Cancel reason of a watch whose range contains no key.
 const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
@@ -87,6 +93,7 @@ impl WatchServer {
         }
         let encoding = encoding(request.headers())?;
         let wants_stamps = request.headers().contains_key(STAMPS_METADATA);
+        let fails_over = request.headers().contains_key(FAILOVER_METADATA);
         let decoder = ProstCodec::<WatchResponse, WatchRequest>::default().decoder();
         let most = Some(self.max_request_bytes);
         let admission = Admission::of(request.extensions()).clone();
@@ -101,6 +108,7 @@ impl WatchServer {
             watches: Watches::default(),
             ready: VecDeque::new(),
             wants_stamps,
+            fails_over,
             admission,
             recheck,
             _place,
@@ -133,6 +141,8 @@ struct WatchSession {
     ready: VecDeque<EncodedWatchResponse>,
     /// Whether the client reads the responses as [`StampedWatchResponse`]s.
     wants_stamps: bool,
+    /// Whether the client has sent [`FAILOVER_METADATA`].
+    fails_over: bool,
     /// Sender of the stream. Its credentials are checked for each new watch, as in etcd.
     admission: Admission,
     recheck: Recheck,
@@ -147,6 +157,8 @@ impl WatchSession {
             if let Some(response) = self.ready.pop_front() {
                 return Ok(response);
             }
+            // Progress before the first watch would make its client skip the history that it asks for.
+            let owes_progress = self.fails_over && !self.watches.is_empty();
             tokio::select! {
                 request = next_request(&mut self.requests), if self.requests.is_some() => {
                     match request? {
@@ -163,6 +175,9 @@ impl WatchSession {
                     None => return Err(self.ended()),
                 },
                 () = self.recheck.until_due() => self.confirm_rights().await?,
+                () = sleep(FAILOVER_PROGRESS), if owes_progress => {
+                    self.control.request_progress().await;
+                }
             }
         }
     }

@@ -70,6 +70,10 @@ impl Watches {
         self.by_number.get(&number).map(|(watch, _)| *watch)
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.by_number.is_empty()
+    }
+
     /// Marks a watch as cancelled. Returns its number, or `None` if no open watch has this id.
     pub(super) fn cancel(&mut self, id: i64) -> Option<i64> {
         let number = self.numbers.remove(&id)?;

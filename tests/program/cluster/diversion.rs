@@ -1,4 +1,4 @@
-//! Calls of etcd's Go client at a member that joins or catches up.
+//! Calls of clients that fail over, at a member that joins or catches up.
 
 use futures_util::stream;
 use metastore::proto::etcdserverpb::{
@@ -44,6 +44,9 @@ async fn assert_diverts(cluster: &Cluster, id: u64, cause: &str) {
     assert_unavailable(kv().range(of_go_client(range(false))).await, cause);
     let mut watches = WatchClient::new(channel(cluster, id));
     assert_unavailable(watches.watch(of_go_client(stream::empty())).await, cause);
+    let mut with_token = of_go_client(range(true));
+    with_token.metadata_mut().insert("token", "newer.99".parse().expect("a value"));
+    assert_unavailable(kv().range(with_token).await, cause);
 }
 
 #[tokio::test]
@@ -94,6 +97,11 @@ async fn a_member_that_catches_up_diverts_calls_and_serves_stale_reads() {
     let stale = KvClient::new(channel(&cluster, 3)).range(of_go_client(range(true))).await;
     stale.expect("the member's own state");
     assert_eq!(cluster.http(1).get("key").await, None);
+
+    // Member 3 would forward the write, and leave its outcome unknown.
+    let endpoints = format!("--endpoints={},{}", cluster.http(3).url(), cluster.http(1).url());
+    let put = metastore(&["put", "key", "value", &endpoints]);
+    assert!(put.status.success(), "{put:?}");
 
     let status = metastore(&["status", "--timeout=3s", "--endpoints", cluster.http(3).url()]);
     let notes = String::from_utf8_lossy(&status.stderr);
