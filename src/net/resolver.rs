@@ -243,6 +243,27 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn each_hanging_lookup_lengthens_the_pause_before_the_next() {
+        let (lookups, _silent_dns) = scripted();
+        let now = Instant::now();
+        let threads_after = |pauses| {
+            lookups.refresh(NAME, now + RETRY_AFTER * pauses);
+            lookups.hosts.lock()[NAME].answer.sender_count() - 1
+        };
+        assert_eq!([0, 1, 2, 3, 4, 5, 6].map(threads_after), [1, 2, 2, 3, 3, 3, 4]);
+    }
+
+    #[tokio::test]
+    async fn a_quick_answer_outlasts_a_lost_one() {
+        let (lookups, dns) = scripted();
+        let now = Instant::now();
+        dns.send(address(2)).unwrap();
+        let first = lookups.addresses(NAME, now).await;
+        let a_second_later = lookups.addresses(NAME, now + Duration::from_secs(1));
+        assert_eq!(a_second_later.now_or_never(), Some(first));
+    }
+
+    #[tokio::test]
     async fn finished_lookups_do_not_pile_up() {
         let (lookups, dns) = scripted();
         for number in 0..2 * MAX_NAMES {
