@@ -10,6 +10,9 @@ use crate::machine;
 /// Pause between two looks at whether this member has joined.
 const JOIN_POLL: Duration = Duration::from_millis(20);
 
+/// Time that a stream waits for a leader, in election timeouts.
+const TIMEOUT_IN_ELECTIONS: u32 = 3;
+
 /// Role of a node, and the leader that it knows.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Leadership {
@@ -146,6 +149,11 @@ impl Handle {
     /// Records the present time as the moment when this node lost its leader.
     pub(super) fn note_leader_lost(&self) {
         self.shared.leader_lost.send_replace(Instant::now());
+    }
+
+    /// Waits until streams that require a leader have to end. Returns `false` if the node stops first.
+    pub(crate) async fn until_leader_lost(&self) -> bool {
+        self.without_leader_for(self.election_timeout() * TIMEOUT_IN_ELECTIONS).await
     }
 
     /// Waits until this node has known no leader for the time `time_limit`. Returns `false` if the

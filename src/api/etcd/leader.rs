@@ -19,9 +19,6 @@ use crate::node::Handle;
 /// Metadata key with which a client requires a leader.
 const METADATA: &str = "hasleader";
 
-/// Time that a stream waits for a leader, in election timeouts.
-const TIMEOUT_IN_ELECTIONS: u32 = 3;
-
 /// Returns whether a call must fail when there is no leader.
 pub(super) fn is_required(headers: &HeaderMap) -> bool {
     headers.get(METADATA).is_some_and(|value| value.as_bytes() == b"true")
@@ -30,8 +27,7 @@ pub(super) fn is_required(headers: &HeaderMap) -> bool {
 /// Returns the body of a stream that ends once there has been no leader for three election
 /// timeouts.
 pub(super) fn while_led(body: Body, handle: Handle) -> Body {
-    let time_limit = handle.election_timeout() * TIMEOUT_IN_ELECTIONS;
-    let lost = Box::pin(async move { handle.without_leader_for(time_limit).await });
+    let lost = Box::pin(async move { handle.until_leader_lost().await });
     Body::new(Led { body, state: State::Led(lost) })
 }
 

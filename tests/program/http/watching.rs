@@ -1,5 +1,6 @@
 //! Watches in the HTTP API.
 
+use metastore_harness::testing::Cluster;
 use serde_json::{Value, json};
 
 use crate::http::{
@@ -178,4 +179,21 @@ async fn watch_ends_with_an_error_line_when_the_node_stops() {
         server.node.stop()
     );
     assert_eq!(last["error"]["code"], "unavailable", "{last}");
+}
+
+#[tokio::test]
+async fn only_a_watch_that_requires_a_leader_ends_without_one() {
+    let mut cluster =
+        Cluster::start_with(2, &[("--watch-progress-notify-interval", "100ms")]).await;
+    let port = Port(cluster.node(1).client_port());
+    let mut patient = Watch::open(port, "/a?watch", "").await;
+    let mut strict = Watch::open(port, "/a?watch&require_leader", "").await;
+    cluster.node_mut(2).kill();
+    assert_eq!(strict.changes().await["error"]["code"], "unavailable");
+    assert_eq!(strict.line().await, None);
+    port.get("/a?watch&require_leader").await.refused(503, "unavailable");
+
+    cluster.node_mut(2).start().await;
+    cluster.http(2).put("a", "1").await;
+    assert_eq!(patient.changes().await["events"][0]["value"], "1");
 }
