@@ -2,7 +2,7 @@
 
 use std::{error::Error as _, fmt};
 
-use tonic::{Code, Status};
+use tonic::{Code, ConnectError, Status};
 
 use crate::{
     failure::Failure,
@@ -171,7 +171,7 @@ impl From<Failure> for Error {
 
 impl From<Status> for Error {
     fn from(status: Status) -> Self {
-        match std::iter::successors(status.source(), |&cause| cause.source()).last() {
+        match causes(&status).last() {
             Some(cause) => Self::refused(&format!("the connection broke: {cause}")),
             None if status.code() == Code::Unimplemented => {
                 Self::failed(UNSUPPORTED, "check --endpoints, or upgrade the server")
@@ -179,6 +179,11 @@ impl From<Status> for Error {
             None => Self::refused(status.message()),
         }
     }
+}
+
+/// Returns the chain of errors behind a status, which is empty for a server's answer.
+fn causes(status: &Status) -> impl Iterator<Item = &(dyn std::error::Error + 'static)> {
+    std::iter::successors(status.source(), |&cause| cause.source())
 }
 
 /// Returns a function that explains the failure of an action on this machine.
@@ -205,6 +210,10 @@ impl Verdict {
     pub fn of(status: &Status) -> Self {
         let begins = |text: &&str| status.message().starts_with(text);
         match status.code() {
+            // A channel reconnects before it takes a request, and sends none twice (tonic's `Reconnect`).
+            _ if causes(status).any(<dyn std::error::Error>::is::<ConnectError>) => {
+                Self::NotApplied
+            }
             // Only errors of the transport have a source; their code is the library's guess.
             _ if status.source().is_some() => Self::Unknown,
             _ if NOT_APPLIED.iter().any(begins) => Self::NotApplied,
