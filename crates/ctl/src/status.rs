@@ -164,8 +164,34 @@ async fn warn_of_other_clusters(client: &Client) {
     }
 }
 
-/// Returns the state of each member.
+/// Returns the state of each member, from an endpoint with a leader if there is one. A member that is
+/// cut off takes all others for dead, and knows none of their alarms.
 pub async fn rows(client: &mut Client) -> Result<Vec<Value>> {
+    let rows = rows_at_endpoint(client).await?;
+    // A doubt has to be shown, and the other side may not know of it.
+    if rows.iter().any(|row| row["role"] == "leader" || row["doubt"].is_string()) {
+        return Ok(rows);
+    }
+    let Some(position) = endpoint_with_leader(client).await else { return Ok(rows) };
+    (0..position).for_each(|_| client.fail_over());
+    rows_at_endpoint(client).await
+}
+
+/// Returns the position of another endpoint that is of the first one's cluster and knows a leader.
+async fn endpoint_with_leader(client: &Client) -> Option<usize> {
+    let ask = async |(position, mut other): (usize, Client)| {
+        let status = timeout(CLUSTER_ID_TIMEOUT, of(&mut other)).await.ok()?.ok()?;
+        (status.leader != 0).then_some((position, status.header?.cluster_id))
+    };
+    let answers = join_all(client.each().into_iter().enumerate().skip(1).map(ask)).await;
+    let mut led = answers.into_iter().flatten().peekable();
+    led.peek()?;
+    let own = of(&mut client.fork()).await.ok()?.header?.cluster_id;
+    led.find(|(_, cluster_id)| *cluster_id == own).map(|(position, _)| position)
+}
+
+/// Returns the state of each member, as the first endpoint that answers knows it.
+async fn rows_at_endpoint(client: &mut Client) -> Result<Vec<Value>> {
     let members = match members::list(client, Mode::Local).await {
         Err(error)
             if ["no leader", "not ready", "did not answer"].iter().any(|it| error.says(it)) =>
@@ -361,5 +387,13 @@ async fn check_health(clients: Vec<Client>, out: &mut Output) -> Result<()> {
             &json!({"url": url, "healthy": false, "error": what}),
         ),
     });
-    checks.into_iter().find_map(|(_, _, error)| error).map_or(printed, Err)
+    let is_any_healthy = checks.iter().any(|(_, _, error)| error.is_none());
+    match checks.into_iter().find_map(|(url, _, error)| Some((url, error?))) {
+        Some((url, error)) if is_any_healthy && error.says("no leader") => Err(Error::failed(
+            format!("{url} has no leader, but other endpoints have one"),
+            "see why with `metastore status`",
+        )),
+        Some((_, error)) => Err(error),
+        None => printed,
+    }
 }
