@@ -55,7 +55,7 @@ pub enum Mode {
     Local,
     /// Like `Local`, but the answer may take any time, as long as the member answers pings.
     Patient,
-    /// Read that needs a leader.
+    /// Read that needs a leader, or a write that may be repeated without harm.
     Read,
     /// Request that changes something.
     Write,

@@ -48,7 +48,7 @@ impl Lease {
     pub(crate) async fn run(self, client: &mut Client, out: &mut Output) -> Result<()> {
         match self {
             Self::Grant { ttl } => {
-                let LeaseGrantResponse { id, ttl, .. } = grant(client, ttl).await?;
+                let LeaseGrantResponse { id, ttl, .. } = grant(client, Mode::Write, ttl).await?;
                 out.report(&id.to_string(), &with_id(id, json!({"ttl": ttl})))
             }
             Self::List => {
@@ -70,7 +70,8 @@ impl Lease {
                 lease.keys.iter().try_for_each(|key| out.line(&shown(key)))
             }
             Self::Renew(LeaseId { id }) | Self::KeepAlive(LeaseId { id }) => {
-                let (asked, ttl) = (Instant::now(), renew(client, id).await?);
+                let asked = Instant::now();
+                let ttl = renew(client, id).await?;
                 out.report(&format!("renewed for {ttl}s"), &with_id(id, json!({"ttl": ttl})))?;
                 if matches!(self, Self::Renew(_)) {
                     return Ok(());
@@ -101,16 +102,14 @@ pub fn seconds(ttl: i64) -> Duration {
     Duration::from_secs(ttl.clamp(1, u32::MAX.into()).cast_unsigned())
 }
 
-async fn grant(client: &mut Client, ttl: i64) -> Result<LeaseGrantResponse> {
-    client.call(Mode::Write, "Lease/LeaseGrant", LeaseGrantRequest { ttl, id: 0 }).await
+async fn grant(client: &mut Client, mode: Mode, ttl: i64) -> Result<LeaseGrantResponse> {
+    client.call(mode, "Lease/LeaseGrant", LeaseGrantRequest { ttl, id: 0 }).await
 }
 
 /// Grants the lease for a key that is yet to be written. An unused lease expires by itself, so it
-/// does not count as an effect of the command.
+/// does not count as an effect of the command, and the grant is repeated like a read.
 pub async fn grant_for_key(client: &mut Client, ttl: i64) -> Result<LeaseGrantResponse> {
-    let granted = grant(client, ttl).await;
-    client.has_written = false;
-    granted
+    grant(client, Mode::Read, ttl).await
 }
 
 pub async fn revoke(client: &mut Client, id: i64) -> Result<()> {

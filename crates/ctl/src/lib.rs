@@ -3,7 +3,8 @@
 //! They speak etcd's gRPC API, so they work with etcd too. The crate `metastore_client` picks a
 //! member and repeats requests. `scan` and `watch` read keys and changes as streams, and `plan`
 //! writes many keys in conditional transactions. Long lists wait in a `spool`. All output
-//! goes through `output`, which escapes it. The other modules are the commands.
+//! goes through `output`, which escapes it. A `kill_switch` ends the command of a `lock` that is killed.
+//! The other modules are the commands.
 
 mod args;
 mod client;
@@ -15,6 +16,8 @@ mod history;
 mod import;
 mod json;
 mod keys;
+#[cfg(target_os = "linux")]
+mod kill_switch;
 mod lease;
 mod leased;
 mod listing;

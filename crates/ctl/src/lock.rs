@@ -17,7 +17,7 @@ use std::{
 use bytes::Bytes;
 use metastore_proto::{
     etcdserverpb::{
-        PutRequest, RangeRequest,
+        PutRequest, RangeRequest, TxnResponse,
         range_request::{SortOrder, SortTarget},
         request_op::Request,
     },
@@ -30,15 +30,17 @@ use tokio::{
     time::{Duration, Instant, sleep, timeout},
 };
 
+#[cfg(target_os = "linux")]
+use crate::kill_switch::KillSwitch;
 use crate::{
     args::{self, Raw, View},
-    client::{Client, PAUSE},
+    client::{Client, Mode, PAUSE},
     error::{Error, Exit, Result, local},
-    keys::write_if,
     lease,
     output::{is_interactive, note, shown},
     quantity::parse_duration,
     scan::{Span, revision_of},
+    txn::{guarded, unchanged},
     watch::Watcher,
 };
 
@@ -66,8 +68,11 @@ impl Lock {
         // Connects and logs in before the time of the lease begins.
         client.revision(&Span::prefix(&prefix), View::default()).await?;
         let mut signals = Signals::new().map_err(local("handle signals"))?;
-        let (asked, lease) = (Instant::now(), lease::grant_for_key(client, self.ttl).await?);
-        let (id, ttl) = (lease.id, lease::seconds(lease.ttl));
+        // Reads the clock before the leader can, so that the lease ends here first.
+        let asked = Instant::now();
+        let lease = lease::grant_for_key(client, self.ttl).await?;
+        let id = lease.id;
+        let ttl = lease::seconds(lease.ttl);
         let key = Bytes::from([&prefix, format!("{id:x}").as_bytes()].concat());
         let mut renewals = pin!(lease::keep_alive(client.fork(), id, ttl, asked));
         let holding = async {
@@ -77,13 +82,15 @@ impl Lock {
                 signal = signals.next() => return Err(Error::silent(128 + signal.as_raw())),
                 revision = self.acquire(client, &prefix, &key, id) => revision?,
             };
+            let job = Job::start(&self.command, revision)?;
+            // The command may have any effect, so no later failure may promise that nothing has changed.
+            client.has_written = true;
             let lost = async {
                 select! {
                     error = renewals => error.what,
                     () = deletion(client, &key, revision) => "its key was deleted".into(),
                 }
             };
-            let job = Job::start(&self.command, revision)?;
             job.supervise(lost, &mut signals, MAX_GRACE.min(ttl / 10)).await
         };
         let outcome = holding.await;
@@ -103,8 +110,7 @@ impl Lock {
         key: &Bytes,
         id: i64,
     ) -> Result<i64> {
-        let put = PutRequest { key: key.clone(), lease: id, ..PutRequest::default() };
-        let revision = write_if(client, key, 0, Request::RequestPut(put)).await?;
+        let revision = enqueue(client, key, id).await?;
         let request = RangeRequest {
             limit: 1,
             max_create_revision: revision - 1,
@@ -132,9 +138,26 @@ impl Lock {
         }
         match client.get(key, View::default()).await? {
             Some(own) if own.create_revision == revision => Ok(revision),
-            _ => Err(Error::failed("the place in the lock's queue was lost", "try again")),
+            _ => Err(lost_place()),
         }
     }
+}
+
+/// Creates the key of this contender, and returns its revision. The key is named after the lease, so
+/// only an earlier attempt can have created it. Hence the write is repeated like a read.
+async fn enqueue(client: &mut Client, key: &Bytes, lease: i64) -> Result<i64> {
+    let put = PutRequest { key: key.clone(), lease, ..PutRequest::default() };
+    let request = guarded(vec![unchanged(key, 0)], [Request::RequestPut(put)]);
+    let answer: TxnResponse = client.call(Mode::Read, "KV/Txn", request).await?;
+    if answer.succeeded {
+        return Ok(revision_of(answer.header));
+    }
+    let own = client.get(key, View::default()).await?.filter(|found| found.lease == lease);
+    own.map(|own| own.create_revision).ok_or_else(lost_place)
+}
+
+fn lost_place() -> Error {
+    Error::failed("the place in the lock's queue was lost", "try again")
 }
 
 /// Waits until the key that was created at this revision is gone. Outlasts all errors, because the
@@ -231,6 +254,9 @@ impl Job {
         signals: &mut Signals,
         grace: Duration,
     ) -> Result<()> {
+        // A sandbox may refuse the switch. The command itself then still dies with this process.
+        #[cfg(target_os = "linux")]
+        let _switch = self.has_group.then(|| KillSwitch::arm(Pid::from_child(&self.child)));
         let mut lost = pin!(lost);
         let cause = loop {
             select! {
