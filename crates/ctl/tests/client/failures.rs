@@ -1,8 +1,10 @@
 //! Members that are down, frozen or without a leader, and answers that get lost.
 
-use std::io;
+use std::{io, time::Duration};
 
+use metastore_client::{Access, Client, Mode};
 use metastore_harness::testing::{Cluster, free_port};
+use metastore_proto::etcdserverpb::PutRequest;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{TcpListener, TcpStream},
@@ -10,8 +12,8 @@ use tokio::{
 
 use crate::Shell;
 
-/// Relays a connection over HTTP/2, and hangs up in place of the first answer.
-async fn lose_answer(mut client: TcpStream, port: u16) -> io::Result<()> {
+/// Relays a connection over HTTP/2, and hangs up in place of the answer that follows `passed` others.
+async fn lose_answer(mut client: TcpStream, port: u16, mut passed: usize) -> io::Result<()> {
     const DATA_FRAME: u8 = 0;
     let mut server = TcpStream::connect(("127.0.0.1", port)).await?;
     let ((mut requests, mut back), (mut answers, mut forth)) = (client.split(), server.split());
@@ -20,7 +22,8 @@ async fn lose_answer(mut client: TcpStream, port: u16) -> io::Result<()> {
             let mut frame = vec![0; 9];
             answers.read_exact(&mut frame).await?;
             if frame[3] == DATA_FRAME {
-                return Ok(());
+                let Some(left) = passed.checked_sub(1) else { return Ok(()) };
+                passed = left;
             }
             frame.resize(9 + usize::from(u16::from_be_bytes([frame[1], frame[2]])), 0);
             answers.read_exact(&mut frame[9..]).await?;
@@ -33,17 +36,82 @@ async fn lose_answer(mut client: TcpStream, port: u16) -> io::Result<()> {
     }
 }
 
+/// Returns a shell whose first endpoint loses an answer of member 1, and whose second is that member.
+async fn losing_shell(cluster: &Cluster, passed: usize) -> Shell {
+    let proxy = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let port = cluster.node(1).client_port();
+    let sh = Shell(format!("{}, 127.0.0.1:{port}/", proxy.local_addr().expect("an address")));
+    tokio::spawn(async move {
+        while let Ok((client, _)) = proxy.accept().await {
+            tokio::spawn(lose_answer(client, port, passed));
+        }
+    });
+    sh
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lock_is_taken_once_whichever_answer_is_lost() {
+    let cluster = Cluster::start(1).await;
+    for passed in 0..5 {
+        let sh = losing_shell(&cluster, passed).await;
+        let token = sh.ok("$M lock l --ttl 300 --wait 0 -- printenv LOCK_REVISION");
+        // Each round has one revision for the key, and one for its deletion.
+        assert_eq!(token, format!("{}\n", 2 + 2 * passed));
+    }
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn only_a_killed_lock_takes_the_children_of_its_command_along() {
+    let cluster = Cluster::start(1).await;
+    let sh = Shell::of(&cluster, &[1]);
+    let daemon = "(while kill -0 $PPID; do sleep 0.1; done; echo survived) &";
+    assert_eq!(sh.ok(&format!("$M lock l -- sh -c '{daemon}'; true")), "survived\n");
+
+    let mut lock = sh.start("exec $M lock l -- sh -c '(echo held; sleep 30; echo survived); true'");
+    lock.read_until("held\n");
+    sh.until("curl -s $METASTORE_ENDPOINTS/metrics | grep -x 'metastore_watches 1'").await;
+    lock.child().kill().unwrap();
+    assert_eq!(lock.output().stdout, b"");
+}
+
+#[tokio::test]
+async fn a_write_moves_on_if_its_member_has_stopped_since_the_last_one() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.lead(3).await;
+    let urls = [1, 2].map(|id| cluster.http(id).url().to_owned());
+    let mut client = Client::new(&urls, Access::default(), Duration::from_secs(60)).unwrap();
+    let put = PutRequest { key: "k".into(), ..PutRequest::default() };
+    client.call::<_, ()>(Mode::Write, "KV/Put", put.clone()).await.unwrap();
+    cluster.node_mut(1).stop().await;
+    client.call::<_, ()>(Mode::Write, "KV/Put", put).await.unwrap();
+    assert_eq!(Shell::of(&cluster, &[3]).json("$M get k")["version"], 2);
+}
+
+#[tokio::test]
+async fn status_passes_over_a_member_that_is_cut_off() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.lead(3).await;
+    cluster.node_mut(1).kill();
+    // All members that the first one knows leave, so nobody can tell it of its removal.
+    cluster.http(3).remove_member(1).await;
+    cluster.join(4, 3).await;
+    cluster.lead(4).await;
+    for id in [2, 3] {
+        cluster.http(4).remove_member(id).await;
+        cluster.node_mut(id).kill();
+    }
+    cluster.node_mut(1).spawn();
+    Shell::of(&cluster, &[1]).until("$M member list").await;
+    let sh = Shell::of(&cluster, &[1, 4]);
+    sh.until("$M status | grep -w leader").await;
+    sh.fails("$M health --timeout 5s", 1, "other endpoints have one");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lost_answer_repeats_a_read_but_never_a_write() {
     let cluster = Cluster::start(1).await;
-    let proxy = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let port = cluster.node(1).client_port();
-    let sh = Shell(format!("{}, 127.0.0.1:{port}/", proxy.local_addr().unwrap()));
-    tokio::spawn(async move {
-        while let Ok((client, _)) = proxy.accept().await {
-            tokio::spawn(lose_answer(client, port));
-        }
-    });
+    let sh = losing_shell(&cluster, 0).await;
     sh.fails("$M put k v", 5, "outcome unknown");
     assert_eq!(sh.json("$M get k")["version"], 1);
 }

@@ -48,12 +48,35 @@ fn compact_further_writes(sh: &Shell) {
     sh.ok(&format!("$M compact {}", sh.json("$M get other")["mod_revision"]));
 }
 
+/// Returns the sum of a member's counters of this name for one gRPC method.
+fn counted(cluster: &Cluster, id: u64, counter: &str, method: &str) -> u64 {
+    let metrics = Shell::of(cluster, &[id]).ok("curl -s $METASTORE_ENDPOINTS/metrics");
+    let label = format!("\"{method}\"");
+    let lines = metrics.lines().filter(|line| line.contains(counter) && line.contains(&label));
+    lines.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok()).sum()
+}
+
 /// Returns the number of Range calls that a member has ended.
 fn ended_reads(cluster: &Cluster, id: u64) -> u64 {
-    let metrics = Shell::of(cluster, &[id]).ok("curl -s $METASTORE_ENDPOINTS/metrics");
-    let lines =
-        metrics.lines().filter(|it| it.contains("handled_total") && it.contains("\"Range\""));
-    lines.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok()).sum()
+    counted(cluster, id, "handled_total", "Range")
+}
+
+#[tokio::test]
+async fn an_idle_watch_outlasts_a_compaction_and_its_member() {
+    let mut cluster = Cluster::start(1).await;
+    cluster.http(1).put("k", "a").await;
+    let sh = Shell::of(&cluster, &[1]);
+    let mut watch = sh.start("exec $M watch k --rev 2 -n 2");
+    watch.read_until("put k a\n");
+    compact_further_writes(&sh);
+    let sent = || counted(&cluster, 1, "msg_sent_total", "Watch");
+    let before = sent();
+    // A message is counted before it is written, so only the next one proves that it has left.
+    eventually("progress notifications", async || (sent() >= before + 2).then_some(())).await;
+    cluster.node_mut(1).kill();
+    cluster.node_mut(1).start().await;
+    cluster.http(1).put("k", "b").await;
+    assert_eq!(watch.ends(0).0, "5 put k b\n");
 }
 
 #[tokio::test]
