@@ -61,15 +61,17 @@ impl PartialDir {
 
     /// Moves the directory to `root`, durably.
     pub fn finish(mut self, root: &Path) -> Result<(), Fatal> {
-        // A member's data must never carry the marker, which permits their deletion.
-        self.delete_marker().map_err(|cause| unusable(&self.path, cause))?;
         sync_directory(&self.path)?;
+        // A member's data must not carry the marker, which permits their deletion. A kill between
+        // these two calls leaves a directory that the operator has to move away.
+        self.delete_marker().map_err(|cause| unusable(&self.path, cause))?;
         fs::rename(&self.path, root).map_err(|cause| match cause.kind() {
             // A bind mount within one file system has the device of its parent.
             ErrorKind::ResourceBusy => irreplaceable(root),
             _ => unusable(root, cause),
         })?;
         self.is_finished = true;
+        sync_directory(root)?;
         match root.parent() {
             Some(parent) if parent.as_os_str().is_empty() => sync_directory(Path::new(".")),
             Some(parent) => sync_directory(parent),
@@ -132,7 +134,10 @@ fn take_over(dir: &Path) -> Result<File, Fatal> {
     let listed = fs::read_dir(dir).and_then(|entries| entries.map(|it| Ok(it?.path())).collect());
     let mut files: Vec<PathBuf> = listed.map_err(|cause| unusable(dir, cause))?;
     files.retain(|file| *file != path);
-    if let Some(foreign) = files.iter().find(|file| !is_own(file)) {
+    // Only a running member makes snapshots.
+    let in_snap = fs::read_dir(dir.join(SNAP)).into_iter().flatten().flatten().map(|it| it.path());
+    if let Some(foreign) = files.iter().filter(|file| !is_own(file)).cloned().chain(in_snap).next()
+    {
         let what = format!("{} lies among the files of a killed restore", foreign.display());
         return Err(Fatal::new(what, "move it away, and repeat the command"));
     }
@@ -220,9 +225,12 @@ mod tests {
         assert!(fatal.remedy.starts_with("move it away"), "{fatal}");
 
         File::create(partial.join(UNFINISHED)).unwrap();
-        File::create(partial.join("notes")).unwrap();
-        let fatal = restore(&root).unwrap_err();
-        assert!(fatal.what.contains("notes lies among"), "{fatal}");
-        assert!(partial.join(RAFT).exists() && partial.join("notes").exists());
+        for name in ["notes", "snap/backup.db"] {
+            File::create(partial.join(name)).unwrap();
+            let fatal = restore(&root).unwrap_err();
+            assert!(fatal.what.contains(&format!("{name} lies among")), "{fatal}");
+            fs::remove_file(partial.join(name)).expect("the file was kept");
+        }
+        assert!(partial.join(RAFT).exists());
     }
 }
