@@ -34,8 +34,8 @@ pub const PROBE: Duration = Duration::from_secs(3);
 /// Maximum time for a member to say why it waits. The time of the command may be over by then.
 const CAUSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Maximum time for an endpoint to name its cluster. A frozen one delays `status` for so long.
-const CLUSTER_ID_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum time for each answer of a further endpoint. A frozen one delays `status` for so long.
+const OTHER_ENDPOINT_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct Status {
@@ -151,7 +151,7 @@ async fn warn_of_other_clusters(client: &Client) {
         return;
     }
     let identify = async |mut client: Client| {
-        let header = timeout(CLUSTER_ID_TIMEOUT, of(&mut client)).await.ok()?.ok()?.header?;
+        let header = timeout(OTHER_ENDPOINT_TIMEOUT, of(&mut client)).await.ok()?.ok()?.header?;
         (header.cluster_id != 0).then(|| (client.endpoint().to_string(), header.cluster_id))
     };
     let mut answers = join_all(clients.into_iter().map(identify)).await.into_iter().flatten();
@@ -168,26 +168,31 @@ async fn warn_of_other_clusters(client: &Client) {
 /// cut off takes all others for dead, and knows none of their alarms.
 pub async fn rows(client: &mut Client) -> Result<Vec<Value>> {
     let rows = rows_at_endpoint(client).await?;
+    let is_led = rows.iter().any(|row| row["role"] == "leader");
+    let is_most_up = 2 * rows.iter().filter(|row| is_up(row)).count() > rows.len();
     // A doubt has to be shown, and the other side may not know of it.
-    if rows.iter().any(|row| row["role"] == "leader" || row["doubt"].is_string()) {
+    if (is_led && is_most_up) || rows.iter().any(|row| row["doubt"].is_string()) {
         return Ok(rows);
     }
-    let Some(position) = endpoint_with_leader(client).await else { return Ok(rows) };
+    let Some(position) = serving_endpoint(client).await else { return Ok(rows) };
     (0..position).for_each(|_| client.fail_over());
     rows_at_endpoint(client).await
 }
 
-/// Returns the position of another endpoint that is of the first one's cluster and knows a leader.
-async fn endpoint_with_leader(client: &Client) -> Option<usize> {
+/// Returns the position of another endpoint that is of the first one's cluster and serves current data.
+async fn serving_endpoint(client: &Client) -> Option<usize> {
     let ask = async |(position, mut other): (usize, Client)| {
-        let status = timeout(CLUSTER_ID_TIMEOUT, of(&mut other)).await.ok()?.ok()?;
-        (status.leader != 0).then_some((position, status.header?.cluster_id))
+        let status = timeout(OTHER_ENDPOINT_TIMEOUT, of(&mut other)).await.ok()?.ok()?;
+        // A member that cannot send knows a leader too.
+        let is_serving = status.leader != 0
+            && matches!(timeout(OTHER_ENDPOINT_TIMEOUT, serves(&mut other)).await, Ok(Ok(())));
+        is_serving.then_some((position, status.header?.cluster_id))
     };
     let answers = join_all(client.each().into_iter().enumerate().skip(1).map(ask)).await;
-    let mut led = answers.into_iter().flatten().peekable();
-    led.peek()?;
+    let mut serving = answers.into_iter().flatten().peekable();
+    serving.peek()?;
     let own = of(&mut client.fork()).await.ok()?.header?.cluster_id;
-    led.find(|(_, cluster_id)| *cluster_id == own).map(|(position, _)| position)
+    serving.find(|(_, cluster_id)| *cluster_id == own).map(|(position, _)| position)
 }
 
 /// Returns the state of each member, as the first endpoint that answers knows it.
