@@ -137,7 +137,7 @@ pub async fn inspect(
 }
 
 /// Renews a lease, which is idempotent. Returns its time to live.
-async fn renew(client: &mut Client, id: i64) -> Result<i64> {
+pub async fn renew(client: &mut Client, id: i64) -> Result<i64> {
     let request = || stream::iter([LeaseKeepAliveRequest { id }]);
     let (LeaseKeepAliveResponse { ttl, .. }, rest) =
         client.stream(Mode::Read, "Lease/LeaseKeepAlive", request).await?;

@@ -69,10 +69,17 @@ impl Lock {
         client.revision(&Span::prefix(&prefix), View::default()).await?;
         let mut signals = Signals::new().map_err(local("handle signals"))?;
         // Reads the clock before the leader can, so that the lease ends here first.
-        let asked = Instant::now();
+        let mut asked = Instant::now();
         let lease = lease::grant_for_key(client, self.ttl).await?;
         let id = lease.id;
         let ttl = lease::seconds(lease.ttl);
+        // A grant that was repeated during an election seems older than it is.
+        if asked.elapsed() > ttl / 5 {
+            asked = Instant::now();
+            lease::renew(client, id)
+                .await
+                .map_err(|error| Error { exit: Exit::Failed, ..error })?;
+        }
         let key = Bytes::from([&prefix, format!("{id:x}").as_bytes()].concat());
         let mut renewals = pin!(lease::keep_alive(client.fork(), id, ttl, asked));
         let holding = async {

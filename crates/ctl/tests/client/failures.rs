@@ -8,12 +8,13 @@ use metastore_proto::etcdserverpb::PutRequest;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{TcpListener, TcpStream},
+    time::sleep,
 };
 
 use crate::Shell;
 
-/// Relays a connection over HTTP/2, and hangs up in place of the answer that follows `passed` others.
-async fn lose_answer(mut client: TcpStream, port: u16, mut passed: usize) -> io::Result<()> {
+/// Relays a connection over HTTP/2, up to the answer that follows `passed` others.
+async fn lose_answer(client: &mut TcpStream, port: u16, mut passed: usize) -> io::Result<()> {
     const DATA_FRAME: u8 = 0;
     let mut server = TcpStream::connect(("127.0.0.1", port)).await?;
     let ((mut requests, mut back), (mut answers, mut forth)) = (client.split(), server.split());
@@ -37,13 +38,17 @@ async fn lose_answer(mut client: TcpStream, port: u16, mut passed: usize) -> io:
 }
 
 /// Returns a shell whose first endpoint loses an answer of member 1, and whose second is that member.
-async fn losing_shell(cluster: &Cluster, passed: usize) -> Shell {
+/// The first one hangs up after the `silence`.
+async fn losing_shell(cluster: &Cluster, passed: usize, silence: Duration) -> Shell {
     let proxy = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let port = cluster.node(1).client_port();
     let sh = Shell(format!("{}, 127.0.0.1:{port}/", proxy.local_addr().expect("an address")));
     tokio::spawn(async move {
-        while let Ok((client, _)) = proxy.accept().await {
-            tokio::spawn(lose_answer(client, port, passed));
+        while let Ok((mut client, _)) = proxy.accept().await {
+            tokio::spawn(async move {
+                let _closed = lose_answer(&mut client, port, passed).await;
+                sleep(silence).await;
+            });
         }
     });
     sh
@@ -53,11 +58,19 @@ async fn losing_shell(cluster: &Cluster, passed: usize) -> Shell {
 async fn a_lock_is_taken_once_whichever_answer_is_lost() {
     let cluster = Cluster::start(1).await;
     for passed in 0..5 {
-        let sh = losing_shell(&cluster, passed).await;
+        let sh = losing_shell(&cluster, passed, Duration::ZERO).await;
         let token = sh.ok("$M lock l --ttl 300 --wait 0 -- printenv LOCK_REVISION");
         // Each round has one revision for the key, and one for its deletion.
         assert_eq!(token, format!("{}\n", 2 + 2 * passed));
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lock_is_taken_although_its_grant_takes_longer_than_its_lease() {
+    let cluster = Cluster::start(1).await;
+    // The grant is the second request.
+    let sh = losing_shell(&cluster, 1, Duration::from_secs(9)).await;
+    assert_eq!(sh.ok("$M lock l --ttl 8 -- sh -c 'sleep 1; echo done'"), "done\n");
 }
 
 #[cfg(target_os = "linux")]
@@ -111,7 +124,7 @@ async fn status_passes_over_a_member_that_is_cut_off() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lost_answer_repeats_a_read_but_never_a_write() {
     let cluster = Cluster::start(1).await;
-    let sh = losing_shell(&cluster, 0).await;
+    let sh = losing_shell(&cluster, 0, Duration::ZERO).await;
     sh.fails("$M put k v", 5, "outcome unknown");
     assert_eq!(sh.json("$M get k")["version"], 1);
 }
