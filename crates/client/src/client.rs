@@ -332,7 +332,7 @@ impl Client {
             // A member without a leader then refuses at once, and surely without effect.
             headers.insert("hasleader", http::HeaderValue::from_static("true"));
         }
-        if needs_leader && self.repeats {
+        if self.repeats {
             headers.insert(FAILOVER_METADATA, http::HeaderValue::from_static("true"));
         }
         if self.wants_stamps {

@@ -28,8 +28,8 @@ pub use stamps::STAMPS_METADATA;
 /// that of a token, because an etcd may log a token that it refuses.
 pub const PASSWORD_METADATA: &str = "x-metastore-password";
 
-/// Name of the gRPC metadata with which a client says that a call needs current data, and that it fails
-/// over by itself: it repeats a call that was refused as not ready, and resumes a watch that broke off.
+/// Name of the gRPC metadata with which a client says that it fails over by itself: it repeats a call
+/// that was refused as not ready, and resumes a watch that broke off.
 pub const FAILOVER_METADATA: &str = "x-metastore-failover";
 
 pub mod metastore {

@@ -18,7 +18,7 @@ use futures_util::future::BoxFuture;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 
-use super::{Duration, Etcd, Method, refusal, status};
+use super::{Duration, Etcd, Method, leader, refusal, status};
 use crate::{
     api::{admission::Subject, auth::Credentials},
     net::listener::GoAway,
@@ -72,9 +72,9 @@ impl Obstacle {
 /// Kind of a client that repeats a refused call at its next endpoint.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ClientKind {
-    /// etcd's Go client, which marks all of its calls.
+    /// etcd's Go client.
     Go,
-    /// Client that marks the calls that need current data, and closes the connection itself.
+    /// Client that closes the connection itself, and requires a leader whenever it needs current data.
     Failover,
 }
 
@@ -120,8 +120,8 @@ impl Diversion {
         let is_voter = obstacle == Obstacle::CatchingUp;
         let may_serve = match client {
             _ if is_keep_alive(method) => is_voter,
-            ClientKind::Go => method.for_learners || (is_voter && may_be_local(method)),
-            ClientKind::Failover => false,
+            ClientKind::Failover if leader::is_required(headers) => false,
+            _ => method.for_learners || (is_voter && may_be_local(method)),
         };
         Some(Self { client, status, is_optional: may_serve && !would_wait })
     }

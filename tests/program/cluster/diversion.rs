@@ -62,6 +62,12 @@ async fn a_joining_member_diverts_calls_until_it_has_joined() {
     let mut leases = LeaseClient::new(channel(&cluster, 2));
     let keep_alives = leases.lease_keep_alive(of_go_client(stream::empty())).await;
     assert_unavailable(keep_alives, "has not joined");
+    // The member would hold the read for longer than this timeout.
+    let stale = ["get", "key", "--stale", "--timeout=2s", "--endpoints", cluster.http(2).url()];
+    eventually("the cause", async || {
+        String::from_utf8_lossy(&metastore(&stale).stderr).contains("has not joined").then_some(())
+    })
+    .await;
     // Other clients wait, and are not told that the cluster has no leader.
     let mut kv = KvClient::new(channel(&cluster, 2));
     assert_unavailable(kv.range(range(true)).await, "this member is not ready");
