@@ -254,7 +254,7 @@ impl Client {
             };
             let (channel, metadata) = match prepared {
                 // With several endpoints a login fails at once, so this loop outlasts an election.
-                Err(error) if self.endpoints.len() > 1 && cannot_log_in(&error) => {
+                Err(error) if self.endpoints.len() > 1 && self.cannot_log_in(&error) => {
                     last = Some(error);
                     sleep(PAUSE).await;
                     continue;
@@ -356,11 +356,17 @@ impl Client {
         self.pass.waits_for_others = fallback.is_none();
         // A member that is cut off would use up the time in which another one can answer.
         self.pass.waits_for_leader = fallback.is_none() && self.endpoints.len() == 1;
+        self.pass.fails_over = self.repeats && !self.pass.waits_for_leader;
         let mut others = self.endpoints.len() - 1;
-        while let Some(error) = self.ask_for_token().await? {
-            if let Some((login, password)) = fallback.as_ref().filter(|_| cannot_log_in(&error)) {
+        loop {
+            // A member may hold a login for seconds before it refuses it, and that time counts.
+            let asked = Instant::now();
+            let Some(error) = self.ask_for_token().await? else { break };
+            if let Some((login, password)) =
+                fallback.as_ref().filter(|_| self.cannot_log_in(&error))
+            {
                 let order = self.endpoints.clone();
-                if !self.await_token(login.note_no_leader().await).await? {
+                if !self.await_token(login.note_no_leader(asked).await).await? {
                     self.disconnect();
                     self.endpoints = order;
                     self.password = Password::Sent(password.clone());
@@ -371,6 +377,15 @@ impl Client {
             others = others.checked_sub(1).ok_or(error)?;
         }
         Ok(())
+    }
+
+    /// Returns whether a member gives nobody a token at present, although it can read its own state.
+    fn cannot_log_in(&self, error: &Error) -> bool {
+        let says_any = |signs: &[&str]| signs.iter().any(|sign| error.says(sign));
+        // The last two come from a member with a leader. A caller that repeats by itself has
+        // better ones to ask.
+        says_any(&["no leader", "not supported for learner", "has not joined"])
+            || (self.repeats && says_any(&["is catching up", "leader changed"]))
     }
 
     /// Asks the members in turn while an election may last, or else for one greeting. Returns whether
@@ -445,12 +460,6 @@ impl Client {
             patience *= 2;
         }
     }
-}
-
-/// Returns whether a member gives nobody a token at present, although it can read its own state.
-fn cannot_log_in(error: &Error) -> bool {
-    let signs = ["no leader", "not supported for learner", "has not joined", "is catching up"];
-    signs.iter().any(|sign| error.says(sign))
 }
 
 /// Makes a lost leader an unknown outcome for changes of members. Their answer lists the members,

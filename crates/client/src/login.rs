@@ -42,7 +42,7 @@ pub struct Login {
     user: String,
     password: String,
     newest: Mutex<Given>,
-    /// Time of the first login since `newest` that has failed for want of a leader.
+    /// Start of the first login since `newest` that has failed for want of a leader.
     failing_since: Mutex<Option<Instant>>,
 }
 
@@ -80,15 +80,15 @@ impl Login {
     }
 
     /// Notes a login that has found no leader. Returns since when logins fail so.
-    pub(crate) async fn note_no_leader(&self) -> Instant {
-        *self.failing_since.lock().await.get_or_insert_with(Instant::now)
+    pub(crate) async fn note_no_leader(&self, asked: Instant) -> Instant {
+        *self.failing_since.lock().await.get_or_insert(asked)
     }
 
     /// Returns a newer token than the one that `pass` has. Asks the member unless another client
     /// has done so.
     async fn after(&self, pass: &Pass, member: &Endpoint) -> Result<Given, Trouble> {
         let refused = pass.number;
-        let asking = self.authenticate(member, pass.waits_for_leader);
+        let asking = self.authenticate(member, pass);
         let mut newest = match self.newest.try_lock() {
             Ok(newest) => newest,
             Err(_) if pass.waits_for_others => self.newest.lock().await,
@@ -106,11 +106,13 @@ impl Login {
     async fn authenticate(
         &self,
         member: &Endpoint,
-        waits_for_leader: bool,
+        pass: &Pass,
     ) -> Result<Option<String>, Trouble> {
         let mut metadata = MetadataMap::new();
-        if !waits_for_leader {
+        if !pass.waits_for_leader {
             metadata.insert("hasleader", MetadataValue::from_static("true"));
+        }
+        if pass.fails_over {
             metadata.insert(FAILOVER_METADATA, MetadataValue::from_static("true"));
         }
         let channel =
@@ -143,8 +145,10 @@ pub struct Pass {
     number: u64,
     is_valid: bool,
     value: Option<HeaderValue>,
-    /// Whether a login waits for an election, or for its member to catch up. Otherwise it fails at once.
+    /// Whether a login waits for an election to end. Otherwise it fails at once.
     pub(crate) waits_for_leader: bool,
+    /// Whether a member that is not ready may refuse a login at once.
+    pub(crate) fails_over: bool,
     /// Whether a login waits for those of other clients, to share their token.
     pub(crate) waits_for_others: bool,
 }
@@ -159,6 +163,7 @@ impl Pass {
             is_valid: false,
             value: None,
             waits_for_leader: true,
+            fails_over: false,
             waits_for_others: true,
         }
     }
