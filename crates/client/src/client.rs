@@ -6,7 +6,7 @@
 
 mod silence;
 
-use std::{error::Error as _, time::Duration};
+use std::time::Duration;
 
 use futures_util::{Stream, StreamExt as _, stream::BoxStream};
 use hyper_util::rt::TokioIo;
@@ -22,7 +22,7 @@ use tower::ServiceExt as _;
 
 use crate::{
     endpoint::{Access, Endpoint},
-    error::{Error, Exit, Result, Verdict},
+    error::{Error, Exit, Result, Verdict, causes},
     failure::Unusable,
     login::{NO_USER, Pass},
     tls::Protocol,
@@ -482,8 +482,7 @@ pub(crate) async fn channel(
     received: ReceivedBytes,
 ) -> Result<Channel, String> {
     let broken = |error: tonic::transport::Error| {
-        let cause = std::iter::successors(error.source(), |&cause| cause.source()).last();
-        cause.map_or_else(|| error.to_string(), ToString::to_string)
+        causes(&error).last().map_or_else(|| error.to_string(), ToString::to_string)
     };
     let origin = format!("{}://{}", endpoint.scheme(), endpoint.authority());
     let settings = tonic::transport::Endpoint::from_shared(origin).map_err(broken)?;

@@ -181,9 +181,11 @@ impl From<Status> for Error {
     }
 }
 
-/// Returns the chain of errors behind a status, which is empty for a server's answer.
-fn causes(status: &Status) -> impl Iterator<Item = &(dyn std::error::Error + 'static)> {
-    std::iter::successors(status.source(), |&cause| cause.source())
+/// Returns the chain of errors behind an error, which is empty for a server's answer.
+pub(crate) fn causes(
+    error: &dyn std::error::Error,
+) -> impl Iterator<Item = &(dyn std::error::Error + 'static)> {
+    std::iter::successors(error.source(), |&cause| cause.source())
 }
 
 /// Returns a function that explains the failure of an action on this machine.

@@ -124,7 +124,7 @@ async fn status(client: &mut Client, out: &mut Output) -> Result<()> {
     }
     let patience = if is_led { client.timeout } else { PROBE };
     // Members that answer may still be cut off from each other, so a read decides.
-    if !matches!(timeout(patience, serves(&mut client.fork())).await, Ok(Ok(()))) {
+    if !serves_within(&mut client.fork(), patience).await {
         if leader_serves(client, &rows).await {
             let what =
                 format!("the cluster works, but {} serves no current data", client.endpoint());
@@ -141,7 +141,7 @@ async fn leader_serves(client: &Client, rows: &[Value]) -> bool {
     let leaders = rows.iter().filter(|row| row["role"] == "leader");
     let urls: Vec<_> = leaders.filter_map(|row| row["url"].as_str().map(str::to_owned)).collect();
     let Some(mut leader) = client.at(&urls) else { return false };
-    matches!(timeout(PROBE, serves(&mut leader)).await, Ok(Ok(())))
+    serves_within(&mut leader, PROBE).await
 }
 
 /// Names the endpoints that are not of the first one's cluster, because any command may fail over to them.
@@ -184,8 +184,8 @@ async fn serving_endpoint(client: &Client) -> Option<usize> {
     let ask = async |(position, mut other): (usize, Client)| {
         let status = timeout(OTHER_ENDPOINT_TIMEOUT, of(&mut other)).await.ok()?.ok()?;
         // A member that cannot send knows a leader too.
-        let is_serving = status.leader != 0
-            && matches!(timeout(OTHER_ENDPOINT_TIMEOUT, serves(&mut other)).await, Ok(Ok(())));
+        let is_serving =
+            status.leader != 0 && serves_within(&mut other, OTHER_ENDPOINT_TIMEOUT).await;
         is_serving.then_some((position, status.header?.cluster_id))
     };
     let answers = join_all(client.each().into_iter().enumerate().skip(1).map(ask)).await;
@@ -369,6 +369,11 @@ pub async fn serves(client: &mut Client) -> Result<()> {
         }
         outcome => outcome.map(drop),
     }
+}
+
+/// Returns whether a linearizable read succeeds in time.
+async fn serves_within(client: &mut Client, time_limit: Duration) -> bool {
+    matches!(timeout(time_limit, serves(client)).await, Ok(Ok(())))
 }
 
 pub async fn health(client: &Client, out: &mut Output) -> Result<()> {
