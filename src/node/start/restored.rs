@@ -261,5 +261,9 @@ mod tests {
         let state = data_dir.open_state(&recovered.live_state.unwrap()).unwrap();
         let members = StateMachine::open(state).unwrap().members();
         assert_eq!((members.cluster_id, members.members.len()), (identity.cluster_id, 1));
+
+        fs::create_dir(dir.path().join("2.restoring")).unwrap();
+        let beside = found_restored(&dir.path().join("2"), 2, "http://a:1", fill).unwrap_err();
+        assert!(beside.remedy.contains("move it away"), "{beside}");
     }
 }
