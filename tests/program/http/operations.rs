@@ -260,8 +260,12 @@ async fn etcd_health_endpoints_answer_without_a_quorum() {
     let http = server.node.http().clone();
     eventually("an answer", async || http.readyz().await).await;
     assert_eq!(port.get("/version").await.is(200).json()["etcdcluster"], "not_decided");
-    let waiting = port.get("/health").await.is(503).json();
-    assert_eq!(waiting, json!({"health": "false", "reason": "RAFT NO LEADER"}));
+    // Until its first survey ends, a founder cannot tell itself from a member that has to join.
+    let leaderless = json!({"health": "false", "reason": "RAFT NO LEADER"});
+    eventually("etcd's reason", async || {
+        (port.get("/health").await.is(503).json() == leaderless).then_some(())
+    })
+    .await;
     // The node waits for other members. A restart would not help, so that liveness succeeds.
     port.get("/health?serializable=true").await.is(200);
     port.get("/livez").await.is(200);

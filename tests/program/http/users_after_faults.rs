@@ -188,7 +188,10 @@ async fn a_password_is_enough_to_read_and_save_a_learner() {
     cluster.http(1).put("key", "value").await;
     assert_eq!(cluster.http(2).get("key").await.as_deref(), Some("value"));
     enable_users(Port(cluster.node(1).client_port())).await;
-    Port(cluster.node(2).client_port()).send("GET", "/key", &[LOGIN], b"").await.is(200);
+    // A member ignores passwords until it has applied that, which this read awaits.
+    let port = Port(cluster.node(2).client_port());
+    port.get("/key").await.is(401);
+    port.send("GET", "/key", &[LOGIN], b"").await.is(200);
 
     let learner = cluster.http(2).url();
     assert_eq!(as_root(learner, &["get", "key", "--stale"]).trim(), "value");
