@@ -7,7 +7,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use crate::{error::Fatal, storage::rocks::sync_directory};
+use crate::{
+    error::Fatal,
+    storage::{own_files, rocks::sync_directory},
+};
 
 /// Name of a file that is written atomically and durably.
 #[derive(Debug, Clone, Copy)]
@@ -15,7 +18,7 @@ pub(super) struct Marker(&'static str);
 
 impl Marker {
     /// The member's id in hexadecimal, because neither the flags nor the path contain it.
-    pub const MEMBER_ID: Self = Self("member-id");
+    pub const MEMBER_ID: Self = Self(own_files::MEMBER_ID);
     /// The id in hexadecimal that the cluster has assigned, in place of that of the flags.
     pub const ASSIGNED_ID: Self = Self("assigned-id");
     /// Description of damage, from the start that found it to the next one.

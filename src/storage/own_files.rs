@@ -22,6 +22,9 @@ pub const LOG_END_MARK: &str = "watermark-log";
 /// Directory of the snapshots.
 pub const SNAP: &str = "snap";
 
+/// Name of the file with the member's id.
+pub const MEMBER_ID: &str = "member-id";
+
 /// Small files of the versions that shared their directory with other people's files.
 const FILES: [&str; 13] = [
     "forcing",
@@ -29,7 +32,7 @@ const FILES: [&str; 13] = [
     "lineage",
     "listed-url",
     "listed-url.next",
-    "member-id",
+    MEMBER_ID,
     "reached-urls",
     "reached-urls.next",
     "removed",
@@ -42,7 +45,7 @@ const FILES: [&str; 13] = [
 /// Returns whether a member has stored data directly in this directory. A member whose raft database
 /// is lost or damaged counts too, so that its start fails and founds no empty cluster.
 pub fn holds_member(dir: &Path) -> bool {
-    let has_marker = ["member-id", LOG_END_MARK].iter().any(|name| dir.join(name).is_file());
+    let has_marker = [MEMBER_ID, LOG_END_MARK].iter().any(|name| dir.join(name).is_file());
     // A member that an earlier version has restored has no marker before its first start.
     let raft = dir.join(RAFT);
     let has_damaged_log = || is_part_of_database(&raft) && probe::family_names(&raft).is_err();

@@ -21,7 +21,7 @@ use crate::{
     error::Fatal,
     raftlog::{self, FOUNDING_POSITION},
     storage::{
-        own_files::{LOG_END_MARK, RAFT, SNAP, WATERMARK},
+        own_files::{LOG_END_MARK, MEMBER_ID, RAFT, SNAP, WATERMARK},
         rocks::{create_directory, sync_directory},
     },
 };
@@ -152,7 +152,7 @@ fn take_over(dir: &Path) -> Result<File, Fatal> {
 fn is_own(file: &Path) -> bool {
     let name = file.file_name().and_then(|name| name.to_str()).unwrap_or_default();
     let state = raftlog::state_dir(FOUNDING_POSITION.index);
-    let own = [RAFT, SNAP, WATERMARK, LOG_END_MARK, OWN_SALTS, "member-id", &state];
+    let own = [RAFT, SNAP, WATERMARK, LOG_END_MARK, OWN_SALTS, MEMBER_ID, &state];
     own.contains(&name.strip_suffix(".next").unwrap_or(name))
 }
 
