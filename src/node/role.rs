@@ -143,7 +143,9 @@ impl Handle {
             Phase::Forming(_) | Phase::Stopping => return false,
         };
         let time_limit = lost + self.election_timeout();
-        timeout_at(time_limit, self.until_led(true)).await.unwrap_or(false)
+        let is_led = timeout_at(time_limit, self.until_led(true)).await.unwrap_or(false);
+        // A stopping leader ends that wait as soon as it knows its successor, but still forwards.
+        is_led || self.leadership().leader_id != 0
     }
 
     /// Records the present time as the moment when this node lost its leader.
