@@ -4,16 +4,15 @@
 //! member has to greet before it gets a request, so a dead or frozen one is passed over without
 //! making an outcome unknown.
 
+mod dialer;
 mod silence;
 
 use std::time::Duration;
 
 use futures_util::{Stream, StreamExt as _, stream::BoxStream};
-use hyper_util::rt::TokioIo;
 use metastore_proto::{FAILOVER_METADATA, PASSWORD_METADATA, STAMPS_METADATA};
 use prost::Message;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
-use tokio_util::io::InspectReader;
 use tonic::{
     Request, Status, Streaming, body::Body, client::Grpc, metadata::MetadataMap, transport::Channel,
 };
@@ -22,22 +21,20 @@ use tower::ServiceExt as _;
 
 use crate::{
     endpoint::{Access, Endpoint},
-    error::{Error, Exit, Result, Verdict, causes},
+    error::{Error, Exit, Result, Verdict},
     failure::Unusable,
     login::{NO_USER, Pass},
-    tls::Protocol,
 };
 
-pub(crate) use silence::ReceivedBytes;
+pub(crate) use dialer::channel;
+use dialer::dial;
+use silence::ReceivedBytes;
 
 /// Pause before the members are asked again.
 pub const PAUSE: Duration = Duration::from_millis(100);
 
 /// Time for a member to greet at the first attempt, if there are others.
 const GREETING: Duration = Duration::from_secs(1);
-
-/// Interval of pings on streams. etcd closes connections that ping more often than every 5 s.
-const PING: Duration = Duration::from_secs(10);
 
 /// Time for the answer to a request of [`Mode::Patient`].
 const FOR_EVER: Duration = Duration::from_secs(365 * 24 * 3600);
@@ -469,34 +466,6 @@ fn doubted(mode: Mode, method: &str, status: Status) -> Status {
     let is_lost =
         Verdict::of(&status) == Verdict::NotApplied && status.message().contains("leader");
     if is_change && is_lost { Status::unknown("the leader was lost") } else { status }
-}
-
-async fn dial(endpoint: Endpoint, received: ReceivedBytes) -> Result<Channel, Unusable> {
-    endpoint.check().await?;
-    channel(endpoint, received).await.map_err(Unusable::Unreachable)
-}
-
-/// Opens a connection without waiting for the member's greeting. Fails with the cause.
-pub(crate) async fn channel(
-    endpoint: Endpoint,
-    received: ReceivedBytes,
-) -> Result<Channel, String> {
-    let broken = |error: tonic::transport::Error| {
-        causes(&error).last().map_or_else(|| error.to_string(), ToString::to_string)
-    };
-    let origin = format!("{}://{}", endpoint.scheme(), endpoint.authority());
-    let settings = tonic::transport::Endpoint::from_shared(origin).map_err(broken)?;
-    let connector = tower::service_fn(move |_: http::Uri| {
-        let endpoint = endpoint.clone();
-        let received = received.clone();
-        async move {
-            let socket = endpoint.connect(Protocol::Http2).await;
-            let count = move |bytes: &[u8]| received.add(bytes.len());
-            socket.map(|socket| TokioIo::new(InspectReader::new(socket, count)))
-        }
-    });
-    let settings = settings.http2_keep_alive_interval(PING).keep_alive_timeout(PING);
-    settings.connect_with_connector(connector).await.map_err(broken)
 }
 
 /// Sends one request, once, and returns its answer.

@@ -18,14 +18,14 @@ use crate::{
 };
 
 /// Maximum time for a member to accept a connection and speak first.
-const PATIENCE: Duration = Duration::from_secs(10);
+pub(crate) const PATIENCE: Duration = Duration::from_secs(10);
 
 /// First bytes of a client over HTTP/2: the preface, and an empty SETTINGS frame (RFC 9113, 3.4).
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 
 /// First byte of a server over HTTP/2. It belongs to the length of a SETTINGS frame, which has far
 /// less than 64 KiB.
-const GREETING: u8 = 0;
+pub(crate) const GREETING: u8 = 0;
 
 /// Settings with which clients connect.
 #[derive(Debug, Clone, Default)]
@@ -167,17 +167,18 @@ impl Endpoint {
                 Ok(_) => io::Error::other("it does not speak HTTP/2"),
                 Err(cause) => cause,
             };
-            let refusal = self.tls.as_ref().and_then(|tls| tls.refusal(&cause, self));
-            match refusal {
-                Some(refusal) => Err(Unusable::Unfit(refusal)),
-                None => Err(self
-                    .other_scheme()
-                    .await
-                    .map_or_else(|| Unusable::Unreachable(cause.to_string()), Unusable::Unfit)),
-            }
+            Err(self.explain(cause).await)
         })
-        .await
-        .unwrap_or_else(|late| Err(Unusable::Unreachable(Trouble::from(late).to_string())))
+        .await?
+    }
+
+    /// Returns whether a connection has failed because of the settings, or only for now.
+    pub(crate) async fn explain(&self, cause: io::Error) -> Unusable {
+        if let Some(refusal) = self.tls.as_ref().and_then(|tls| tls.refusal(&cause, self)) {
+            return Unusable::Unfit(refusal);
+        }
+        let unreachable = || Unusable::Unreachable(cause.to_string());
+        self.other_scheme().await.map_or_else(unreachable, Unusable::Unfit)
     }
 
     /// Gets a token for the client, unless the member needs none.
@@ -199,7 +200,7 @@ impl Endpoint {
     }
 
     /// Speaks first, as a client does over HTTP/2. Returns the first byte of the answer.
-    async fn greet(&self) -> io::Result<u8> {
+    pub(crate) async fn greet(&self) -> io::Result<u8> {
         let mut socket = self.connect(Protocol::Http2).await?;
         socket.write_all(PREFACE).await?;
         socket.flush().await?;

@@ -212,10 +212,7 @@ impl Verdict {
     pub fn of(status: &Status) -> Self {
         let begins = |text: &&str| status.message().starts_with(text);
         match status.code() {
-            // A channel reconnects before it takes a request, and sends none twice (tonic's `Reconnect`).
-            _ if causes(status).any(<dyn std::error::Error>::is::<ConnectError>) => {
-                Self::NotApplied
-            }
+            _ if causes(status).any(proves_not_applied) => Self::NotApplied,
             // Only errors of the transport have a source; their code is the library's guess.
             _ if status.source().is_some() => Self::Unknown,
             _ if NOT_APPLIED.iter().any(begins) => Self::NotApplied,
@@ -232,6 +229,20 @@ impl Verdict {
             _ => Self::Unknown,
         }
     }
+}
+
+/// Returns whether an error of the transport proves that no member has taken the request.
+fn proves_not_applied(cause: &(dyn std::error::Error + 'static)) -> bool {
+    // A channel reconnects before it takes a request, and sends none twice (tonic's `Reconnect`).
+    let is_unconnected = cause.is::<ConnectError>();
+    // Over HTTP/2, hyper cancels only requests that it has not handed to h2 (`client/dispatch.rs`).
+    let is_unsent = cause.downcast_ref().is_some_and(hyper::Error::is_canceled);
+    // h2 reports an orderly GOAWAY only for streams that it excludes (`recv_go_away`; RFC 9113, 8.7),
+    // or while a stream is opened. hyper then sends no body (`ClientTask::poll`).
+    let is_excluded = cause.downcast_ref().is_some_and(|error: &h2::Error| {
+        error.is_go_away() && error.is_remote() && error.reason() == Some(h2::Reason::NO_ERROR)
+    });
+    is_unconnected || is_unsent || is_excluded
 }
 
 #[cfg(test)]

@@ -37,6 +37,12 @@ pub enum Unusable {
     Unfit(Failure),
 }
 
+impl From<Elapsed> for Unusable {
+    fn from(_: Elapsed) -> Self {
+        Self::Unreachable(Trouble::Late.to_string())
+    }
+}
+
 /// Reason why a request failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Trouble {

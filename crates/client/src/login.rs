@@ -12,7 +12,7 @@ use tokio::{sync::Mutex, time::Instant};
 use tonic::metadata::{MetadataMap, MetadataValue};
 
 use crate::{
-    client::{Mode, ReceivedBytes, channel, unary},
+    client::{Mode, channel, unary},
     endpoint::Endpoint,
     failure::Trouble,
 };
@@ -115,8 +115,7 @@ impl Login {
         if pass.fails_over {
             metadata.insert(FAILOVER_METADATA, MetadataValue::from_static("true"));
         }
-        let channel =
-            channel(member.clone(), ReceivedBytes::default()).await.map_err(Trouble::Broken)?;
+        let channel = channel(member.clone()).await.map_err(Trouble::Broken)?;
         let request =
             AuthenticateRequest { name: self.user.clone(), password: self.password.clone() };
         match unary(channel, metadata, Mode::Read, AUTHENTICATE, request).await {

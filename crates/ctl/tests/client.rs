@@ -16,6 +16,8 @@ mod keys;
 mod safety;
 #[path = "client/silence.rs"]
 mod silence;
+#[path = "client/stops.rs"]
+mod stops;
 
 use std::{
     io::{Read as _, Write as _},

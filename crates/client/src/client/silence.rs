@@ -27,7 +27,7 @@ const PROBE_METHOD: &str = "grpc.health.v1.Health/Check";
 
 /// Number of bytes that have arrived on a connection.
 #[derive(Clone, Default)]
-pub(crate) struct ReceivedBytes(Arc<AtomicUsize>);
+pub(super) struct ReceivedBytes(Arc<AtomicUsize>);
 
 impl ReceivedBytes {
     pub(super) fn add(&self, count: usize) {

@@ -12,17 +12,15 @@ use tokio::{
 
 use crate::Shell;
 
-/// Returns the address of a slow link to member 1, on which only the first connections get answers. A
-/// client opens one for the greeting, and one for its requests.
-async fn slow_link(cluster: &Cluster, connections: usize) -> String {
+/// Returns the address of a slow link to member 1, on which only the first connection gets answers,
+/// up to `max_bytes`.
+async fn slow_link(cluster: &Cluster, max_bytes: u64) -> String {
     let port = cluster.node(1).client_port();
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("an address").to_string();
     tokio::spawn(async move {
-        for _ in 0..connections {
-            let (client, _) = listener.accept().await.expect("a connection");
-            tokio::spawn(relay_slowly(client, port));
-        }
+        let (client, _) = listener.accept().await.expect("a connection");
+        tokio::spawn(relay_slowly(client, port, max_bytes));
         // The open listener leaves further connections in its backlog.
         std::future::pending::<()>().await;
     });
@@ -30,14 +28,18 @@ async fn slow_link(cluster: &Cluster, connections: usize) -> String {
 }
 
 /// Relays a connection, and its answers at 10 kB a second.
-async fn relay_slowly(client: TcpStream, port: u16) -> io::Result<()> {
+async fn relay_slowly(client: TcpStream, port: u16, max_bytes: u64) -> io::Result<()> {
     let (mut requests, mut back) = client.into_split();
-    let (mut answers, mut forth) = TcpStream::connect(("127.0.0.1", port)).await?.into_split();
+    let (answers, mut forth) = TcpStream::connect(("127.0.0.1", port)).await?.into_split();
     tokio::spawn(async move { tokio::io::copy(&mut requests, &mut forth).await });
+    let mut answers = answers.take(max_bytes);
     let mut buffer = [0; 500];
     while let count @ 1.. = answers.read(&mut buffer).await? {
         back.write_all(&buffer[..count]).await?;
         sleep(Duration::from_millis(50)).await;
+    }
+    if answers.limit() == 0 {
+        std::future::pending::<()>().await;
     }
     Ok(())
 }
@@ -137,7 +139,8 @@ async fn a_read_stays_with_a_member_whose_answer_is_arriving() {
     let without_key = Cluster::start(1).await;
     // A busy machine may delay the first greeting.
     eventually("the whole value", async || {
-        let sh = Shell(format!("{},{}", slow_link(&cluster, 2).await, without_key.http(1).url()));
+        let sh =
+            Shell(format!("{},{}", slow_link(&cluster, u64::MAX).await, without_key.http(1).url()));
         (sh.start("$M get k").output().stdout.len() == 50_000).then_some(())
     })
     .await;
@@ -151,7 +154,7 @@ async fn a_watch_waits_for_a_paused_member_if_no_other_has_a_leader() {
     let mut cluster = Cluster::start(1).await;
     cluster.http(1).put("k", "a").await;
     let other = leaderless.http(1).url();
-    let sh = Shell(format!("{},{other}", slow_link(&cluster, 2).await));
+    let sh = Shell(format!("{},{other}", slow_link(&cluster, u64::MAX).await));
     let mut watch = sh.start("exec $M watch k --rev 2 -n 2 --timeout 5s");
     watch.read_until("2 put k a\n");
 
