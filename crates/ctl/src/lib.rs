@@ -11,6 +11,7 @@ mod client;
 mod completion;
 mod diff;
 mod edit;
+mod health;
 mod help;
 mod history;
 mod import;
@@ -162,7 +163,7 @@ impl Command {
             Self::Lock(command) => command.run(&mut client.fork()).await,
             Self::Lease(command) => command.run(client, out).await,
             Self::Status(command) => command.run(client, out).await,
-            Self::Health => status::health(client, out).await,
+            Self::Health => health::of_endpoints(client, out).await,
             Self::Endpoint(command) => command.run(client, out).await,
             Self::Member(command) => command.run(client, out).await,
             Self::Leader(command) => command.run(client, out).await,

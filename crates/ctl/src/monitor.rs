@@ -10,6 +10,7 @@ use tokio::time::{Duration, Instant, MissedTickBehavior, interval, timeout};
 use crate::{
     client::Client,
     error::Result,
+    health,
     output::{Output, harmless, table_lines, unwritten},
     status::{self, PROBE},
 };
@@ -32,7 +33,7 @@ impl Sample {
     async fn take(client: &mut Client, reader: &mut Client) -> Self {
         let taken = Instant::now();
         let read = async {
-            match timeout(PROBE, status::serves(reader)).await {
+            match timeout(PROBE, health::serves(reader)).await {
                 Ok(outcome) => outcome.map(|()| taken.elapsed()).map_err(|error| error.what),
                 Err(_) => Err(format!("no answer within {PROBE:?}")),
             }

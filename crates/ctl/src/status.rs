@@ -1,4 +1,4 @@
-//! `status` and `health`.
+//! `status`, and etcdctl's names for it and for `health`.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -7,17 +7,16 @@ use http_body_util::BodyExt as _;
 use indicatif::HumanBytes;
 use metastore_proto::etcdserverpb::{Member, StatusResponse};
 use serde_json::{Value, json};
-use tokio::time::{Duration, Instant, timeout};
+use tokio::time::{Duration, timeout};
 
 use crate::{
-    args::View,
     client::{Client, Mode},
     error::{Error, Result},
+    health,
     maintenance::{alarm_name, alarms},
     members::{self, id_text},
     monitor,
     output::{Output, note},
-    scan::Span,
 };
 
 const COLUMNS: [&str; 9] =
@@ -69,12 +68,8 @@ pub enum Endpoint {
 impl Endpoint {
     pub(crate) async fn run(self, client: &mut Client, out: &mut Output) -> Result<()> {
         match self {
-            Self::Health { cluster: false } => health(client, out).await,
-            Self::Health { cluster: true } => {
-                let members = members::list(client, Mode::Local).await?;
-                let clients = members.iter().flat_map(|member| client.at(&member.client_ur_ls));
-                check_health(clients.flat_map(|member| member.each()).collect(), out).await
-            }
+            Self::Health { cluster: false } => health::of_endpoints(client, out).await,
+            Self::Health { cluster: true } => health::of_members(client, out).await,
             Self::Status { .. } => status(client, out).await,
         }
     }
@@ -360,50 +355,7 @@ fn uptime(seconds: u64) -> String {
     }
 }
 
-/// Checks that a linearizable read succeeds.
-pub async fn serves(client: &mut Client) -> Result<()> {
-    match client.revision(&Span::key("health".into()), View::default()).await {
-        // Every user may read the members, also where the keys are those of another cluster.
-        Err(error) if error.says("permission denied") || error.says("read-only") => {
-            members::list(client, Mode::Read).await.map(drop)
-        }
-        outcome => outcome.map(drop),
-    }
-}
-
 /// Returns whether a linearizable read succeeds in time.
 async fn serves_within(client: &mut Client, time_limit: Duration) -> bool {
-    matches!(timeout(time_limit, serves(client)).await, Ok(Ok(())))
-}
-
-pub async fn health(client: &Client, out: &mut Output) -> Result<()> {
-    check_health(client.each(), out).await
-}
-
-async fn check_health(clients: Vec<Client>, out: &mut Output) -> Result<()> {
-    let check = async |mut client: Client| {
-        let start = Instant::now();
-        let error = serves(&mut client).await.err();
-        (client.endpoint().to_string(), start.elapsed().as_millis(), error)
-    };
-    let checks = join_all(clients.into_iter().map(check)).await;
-    let printed = checks.iter().try_for_each(|(url, took, error)| match error {
-        None => out.report(
-            &format!("{url} healthy {took}ms"),
-            &json!({"url": url, "healthy": true, "took_ms": took}),
-        ),
-        Some(Error { what, .. }) => out.report(
-            &format!("{url} unhealthy {what}"),
-            &json!({"url": url, "healthy": false, "error": what}),
-        ),
-    });
-    let is_any_healthy = checks.iter().any(|(_, _, error)| error.is_none());
-    match checks.into_iter().find_map(|(url, _, error)| Some((url, error?))) {
-        Some((url, error)) if is_any_healthy && error.says("no leader") => Err(Error::failed(
-            format!("{url} has no leader, but other endpoints have one"),
-            "see why with `metastore status`",
-        )),
-        Some((_, error)) => Err(error),
-        None => printed,
-    }
+    matches!(timeout(time_limit, health::serves(client)).await, Ok(Ok(())))
 }

@@ -13,6 +13,7 @@ pub fn administration(sh: &Shell) {
     let id = &added["id"];
     sh.fails(&format!("$M member promote {id}"), 1, "in sync");
     assert!(sh.ok("$M status").contains("unstarted"));
+    sh.fails("$M endpoint health --cluster", 1, "has not joined yet");
     assert!(sh.ok(&format!("$M member update {id} {second} && $M member list")).contains(&second));
     sh.fails(&format!("$M member remove {id} && $M member remove {id}"), 1, "no member");
 
