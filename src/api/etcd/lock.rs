@@ -20,6 +20,10 @@ use crate::proto::{
 /// Error when the lease of a waiting client ends before it gets the lock.
 const EXPIRED: &str = "mutex: session is expired";
 
+/// Error of a repeated call whose place has ended with the earlier call.
+const PLACE_GIVEN_UP: &str =
+    "etcdserver: an earlier call with this lease has left the queue; repeat the call";
+
 #[tonic::async_trait]
 impl Lock for Etcd {
     async fn lock(&self, request: Request<LockRequest>) -> Result<Response<LockResponse>, Status> {
@@ -51,9 +55,9 @@ impl Etcd {
     /// Waits until the caller is first in the queue. Returns `expired` as the error if its lease
     /// ends before that. Only a campaign has a `value`.
     ///
-    /// A caller that disconnects leaves no place behind. A task of its own does the work, because a
-    /// write in progress cannot be cancelled. The task holds its permit until it has cleaned up,
-    /// not only while the caller waits for it.
+    /// If the caller disconnects, a place that this call has created is deleted. A task of its own does
+    /// the work, because a write in progress cannot be cancelled. The task holds its permit until it has
+    /// cleaned up, not only while the caller waits for it.
     pub(super) async fn first_in_line(
         &self,
         name: Bytes,
@@ -126,12 +130,23 @@ impl LockWait {
             (Ok(()), Some(Ok(Waited::First(revision)))) => {
                 return Ok((place, self.etcd.header(revision)));
             }
-            (Ok(()), Some(Ok(Waited::Gone))) => Status::unknown(self.expired),
+            (Ok(()), Some(Ok(Waited::Gone))) => self.place_gone(&place),
             (Ok(()), Some(Err(status))) => status,
             (Ok(()), None) => caller_gone(),
         };
         self.etcd.leave(Taken::QueueEntry(&place)).await;
         Err(status)
+    }
+
+    /// Returns the error for a place that was deleted. A caller gives up its session if that is said to
+    /// have expired. Queuing again here would be unsafe: the caller may be gone unnoticed, and have
+    /// deleted the key by an Unlock at another member.
+    fn place_gone(&self, place: &QueueEntry) -> Status {
+        match self.etcd.view().and_then(|view| self.etcd.sound(view.lease(place.lease))) {
+            Ok(Some(_)) if place.is_exposed_to_cleanup() => Status::unavailable(PLACE_GIVEN_UP),
+            Ok(_) => Status::unknown(self.expired),
+            Err(status) => status,
+        }
     }
 
     /// Returns an error if the caller is gone, so that no further work begins for it.

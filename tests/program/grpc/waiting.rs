@@ -1,16 +1,17 @@
 //! Long-running calls: locks, elections and idle watches.
 
 use metastore::proto::{
+    FAILOVER_METADATA,
     etcdserverpb::{LeaseRevokeRequest, lease_client::LeaseClient, watch_request::RequestUnion},
     v3electionpb::{CampaignRequest, election_client::ElectionClient},
     v3lockpb::{LockRequest, UnlockRequest, lock_client::LockClient},
 };
 use tokio::{task::JoinSet, time::timeout};
-use tonic::Code;
+use tonic::{Code, Request};
 
 use super::{
     Server, one,
-    port::{open, watch_one},
+    port::{open, requests, watch_one},
     process::{DEADLINE, eventually},
     put,
 };
@@ -90,6 +91,37 @@ async fn lock_and_campaign_fail_when_their_lease_is_revoked() {
 }
 
 #[tokio::test]
+async fn a_repeated_lock_call_is_told_of_an_expiry_only_if_its_lease_has_ended() {
+    for (is_revoked, code) in [(false, Code::Unavailable), (true, Code::Unknown)] {
+        let server = Server::start(&[]).await;
+        let channel = server.channel().await;
+        let lock = |lease| {
+            let mut locks = LockClient::new(channel.clone());
+            tokio::spawn(async move { locks.lock(LockRequest { name: "l".into(), lease }).await })
+        };
+        // Each waiting call watches its own key and the one before it.
+        let until_waiting = async |calls: f64| {
+            let are_waiting =
+                async || server.metric("metastore_watches").await >= Some(2.0 * calls);
+            eventually("waiting calls", async || are_waiting().await.then_some(())).await;
+        };
+        lock(server.grant().await).await.unwrap().expect("a free lock");
+        let lease = server.grant().await;
+        let earlier = lock(lease);
+        until_waiting(1.0).await;
+        let repeated = lock(lease);
+        until_waiting(2.0).await;
+
+        if is_revoked {
+            let revoke = LeaseRevokeRequest { id: lease };
+            LeaseClient::new(channel.clone()).lease_revoke(revoke).await.expect("a revoke");
+        }
+        earlier.abort();
+        assert_eq!(repeated.await.unwrap().expect_err("the key is deleted").code(), code);
+    }
+}
+
+#[tokio::test]
 async fn idle_watch_receives_progress_at_the_configured_interval() {
     let server = Server::start(&[("--watch-progress-notify-interval", "1s")]).await;
     let mut kv = server.kv().await;
@@ -112,4 +144,24 @@ async fn idle_watch_receives_progress_at_the_configured_interval() {
         told = progress.header.expect("a header").revision;
     }
     assert_eq!(told, kv.range(one("quiet")).await.unwrap().into_inner().header.unwrap().revision);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_that_fails_over_gets_no_progress_before_its_first_watch() {
+    let server = Server::start(&[]).await;
+    let open = async |first| {
+        let (sender, stream) = requests(first);
+        let mut request = Request::new(stream);
+        request.metadata_mut().insert(FAILOVER_METADATA, "true".parse().expect("metadata"));
+        (sender, server.watch().await.watch(request).await.expect("a stream").into_inner())
+    };
+    let (sender, mut without_watch) = open(Vec::new()).await;
+    // The notifications of a younger stream show that those of the first one would be due.
+    let (_sender, mut with_watch) = open(vec![watch_one("key")]).await;
+    for is_creation in [true, false, false] {
+        let response = timeout(DEADLINE, with_watch.message()).await.expect("progress");
+        assert_eq!(response.unwrap().unwrap().created, is_creation);
+    }
+    sender.send(watch_one("key")).unwrap();
+    assert!(without_watch.message().await.unwrap().unwrap().created);
 }

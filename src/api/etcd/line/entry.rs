@@ -75,10 +75,14 @@ impl QueueEntry {
             value: new_value.unwrap_or_default(),
             ..PutRequest::default()
         };
-        // After any write, no clean-up deletes the key.
-        let is_needed = changes_value || found.version == 1;
+        let is_needed = changes_value || self.is_exposed_to_cleanup();
         is_needed
             .then(|| Confirmation { request: put_if_created(put, self.revision), changes_value })
+    }
+
+    /// Returns whether the clean-up of an earlier call may delete this place. After any write, none does.
+    pub fn is_exposed_to_cleanup(&self) -> bool {
+        self.found.as_ref().is_some_and(|found| found.version == 1)
     }
 
     /// Returns the deletion that this call submits if it fails. A place that existed before belongs
