@@ -20,9 +20,9 @@ use crate::proto::{
 /// Error when the lease of a waiting client ends before it gets the lock.
 const EXPIRED: &str = "mutex: session is expired";
 
-/// Error of a repeated call whose place has ended with the earlier call.
+/// Error of a repeated call whose place is gone, most likely by the earlier call's clean-up.
 const PLACE_GIVEN_UP: &str =
-    "etcdserver: an earlier call with this lease has left the queue; repeat the call";
+    "etcdserver: the key in the queue was deleted, but the lease lives; repeat the call";
 
 #[tonic::async_trait]
 impl Lock for Etcd {
