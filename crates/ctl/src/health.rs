@@ -44,11 +44,26 @@ pub async fn of_endpoints(client: &Client, out: &mut Output) -> Result<()> {
 /// member when this passes.
 pub async fn of_members(client: &mut Client, out: &mut Output) -> Result<()> {
     let members = members::list(client, Mode::Local).await?;
-    let check = async |member: &Member| match client.at(&member.client_ur_ls) {
-        Some(at_member) => check_endpoints(&at_member).await,
-        None => vec![without_usable_url(member)],
+    let mut checks = check_members(client, &members).await;
+    // That list needed no quorum, so it may lack a new member.
+    if checks.iter().all(|check| check.outcome.is_ok()) {
+        let current = members::list(client, Mode::Read).await?;
+        if current != members {
+            checks = check_members(client, &current).await;
+        }
+    }
+    report(checks, out)
+}
+
+async fn check_members(client: &Client, members: &[Member]) -> Vec<Check> {
+    let check = async |member: &Member| match client_of(member, members, client) {
+        Ok(at_member) => check_endpoints(&at_member).await,
+        Err(error) => {
+            let url = member.client_ur_ls.first().map_or(NO_URL, String::as_str);
+            vec![Check { url: url.to_owned(), outcome: Err(error) }]
+        }
     };
-    report(join_all(members.iter().map(check)).await.into_iter().flatten().collect(), out)
+    join_all(members.iter().map(check)).await.into_iter().flatten().collect()
 }
 
 async fn check_endpoints(client: &Client) -> Vec<Check> {
@@ -60,21 +75,23 @@ async fn check_endpoints(client: &Client) -> Vec<Check> {
     join_all(client.each().into_iter().map(check)).await
 }
 
-/// Returns the failed check of a member for which [`Client::at`] finds no URL.
-fn without_usable_url(member: &Member) -> Check {
+/// Returns a client for the URLs of a member. Fails unless one of them leads to this member alone.
+fn client_of(member: &Member, members: &[Member], client: &Client) -> Result<Client> {
     let id = id_text(member.id);
-    let url = member.client_ur_ls.first();
-    let error = match url {
-        None => Error::failed(
-            format!("member {id} has not joined yet"),
-            "start it and let it catch up, or remove it",
-        ),
-        Some(_) => Error::failed(
-            format!("member {id} advertises no URL with the scheme of --endpoints"),
+    if member.client_ur_ls.is_empty() {
+        let remedy = "start it and let it become a voter, or remove it";
+        return Err(Error::failed(format!("member {id} has not joined yet"), remedy));
+    }
+    let others = members.iter().filter(|other| other.id != member.id);
+    let mut own_urls = member.client_ur_ls.clone();
+    own_urls.retain(|url| !others.clone().any(|other| other.client_ur_ls.contains(url)));
+    client.at(&own_urls).and(client.at(&member.client_ur_ls)).ok_or_else(|| {
+        let scheme = client.endpoint().scheme();
+        Error::failed(
+            format!("member {id} advertises no {scheme} URL of its own"),
             "name the members with --endpoints, and leave out --cluster",
-        ),
-    };
-    Check { url: url.map_or(NO_URL, String::as_str).to_owned(), outcome: Err(error) }
+        )
+    })
 }
 
 /// Prints all checks. Fails with the first error among them.
@@ -97,5 +114,34 @@ fn report(checks: Vec<Check>, out: &mut Output) -> Result<()> {
         )),
         Some((_, error)) => Err(error),
         None => printed,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use metastore_client::Access;
+
+    use super::*;
+
+    #[test]
+    fn a_member_is_checked_only_with_a_usable_url_of_its_own() {
+        let shared = "http://localhost:2379";
+        let endpoints = [shared.to_owned()];
+        let client = metastore_client::Client::new(&endpoints, Access::default(), Duration::ZERO);
+        let client = Client(client.unwrap());
+        let member = |id, urls: &[&str]| Member {
+            id,
+            client_ur_ls: urls.iter().map(ToString::to_string).collect(),
+            ..Member::default()
+        };
+        for (urls, checked) in [
+            (&[shared, "http://a:2379"][..], Some(2)),
+            (&[shared, "https://a:2379"], None),
+            (&[shared], None),
+        ] {
+            let members = [member(1, urls), member(2, &[shared])];
+            let at_member = client_of(&members[0], &members, &client).ok();
+            assert_eq!(at_member.map(|client| client.each().len()), checked, "{urls:?}");
+        }
     }
 }

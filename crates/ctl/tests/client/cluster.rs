@@ -51,6 +51,29 @@ async fn the_printed_command_replaces_a_member() {
 }
 
 #[tokio::test]
+async fn health_counts_a_member_that_its_endpoint_has_not_heard_of() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.lead(1).await;
+    let sh = Shell::of(&cluster, &[3]);
+    sh.until("$M endpoint health --cluster").await;
+    cluster.node_mut(3).stop().await;
+    cluster.http(1).add_member(4, &format!("http://127.0.0.1:{}", free_port()), true).await;
+    for id in [1, 2] {
+        cluster.node_mut(id).pause();
+    }
+    cluster.node_mut(3).spawn();
+    let metrics = "curl -sf $METASTORE_ENDPOINTS/metrics";
+    sh.until(metrics).await;
+    let health = sh.start("exec $M endpoint health --cluster");
+    sh.until(&format!("{metrics} | grep 'handled_total.*MemberList.* [1-9]'")).await;
+    for id in [1, 2] {
+        cluster.node_mut(id).resume();
+    }
+    let (checks, _) = health.ends(1);
+    assert!(checks.contains("member 4 has not joined yet"), "{checks}");
+}
+
+#[tokio::test]
 async fn an_alarm_fails_the_status_until_it_is_disarmed() {
     let cluster = Cluster::start(1).await;
     let sh = Shell::of(&cluster, &[1]);
