@@ -1,38 +1,45 @@
 //! `health`: a linearizable read at each endpoint, or at each member.
 
 use futures_util::future::join_all;
-use metastore_proto::etcdserverpb::Member;
+use metastore_proto::etcdserverpb::{Member, RangeRequest};
 use serde_json::json;
 use tokio::time::{Duration, Instant};
 
 use crate::{
-    args::View,
     client::{Client, Mode},
     error::{Error, Result},
     members::{self, id_text},
     output::Output,
-    scan::Span,
 };
 
 /// Stands for the URL of a member that advertises none.
 const NO_URL: &str = "-";
 
+/// Remedy for a member that its advertised URLs do not lead to.
+const NAME_THE_MEMBERS: &str = "name the members with --endpoints, and leave out --cluster";
+
+/// Id under which etcd's gRPC proxy lists itself. Any member may answer for it.
+const PROXY_ID: u64 = 0;
+
 /// Result of the check of one URL.
 struct Check {
     url: String,
-    /// Duration of the read.
-    outcome: Result<Duration>,
+    took: Duration,
+    /// Id of the member that has answered.
+    outcome: Result<u64>,
 }
 
-/// Checks that a linearizable read succeeds.
-pub async fn serves(client: &mut Client) -> Result<()> {
-    match client.revision(&Span::key("health".into()), View::default()).await {
+/// Makes a linearizable read. Returns the id of the member that has answered.
+pub async fn read(client: &mut Client) -> Result<u64> {
+    let count = RangeRequest { key: "health".into(), count_only: true, ..RangeRequest::default() };
+    let header = match client.range(count).await {
         // Every user may read the members, also where the keys are those of another cluster.
         Err(error) if error.says("permission denied") || error.says("read-only") => {
-            members::list(client, Mode::Read).await.map(drop)
+            members::list_with_header(client, Mode::Read).await?.header
         }
-        outcome => outcome.map(drop),
-    }
+        outcome => outcome?.header,
+    };
+    Ok(header.unwrap_or_default().member_id)
 }
 
 /// Reports the health of each endpoint.
@@ -56,48 +63,64 @@ pub async fn of_members(client: &mut Client, out: &mut Output) -> Result<()> {
 }
 
 async fn check_members(client: &Client, members: &[Member]) -> Vec<Check> {
-    let check = async |member: &Member| match client_of(member, members, client) {
-        Ok(at_member) => check_endpoints(&at_member).await,
-        Err(error) => {
-            let url = member.client_ur_ls.first().map_or(NO_URL, String::as_str);
-            vec![Check { url: url.to_owned(), outcome: Err(error) }]
-        }
+    let checks = members.iter().map(|member| check_member(client, member));
+    join_all(checks).await.into_iter().flatten().collect()
+}
+
+/// Checks the URLs of a member. It has to answer at one of them itself, because a URL such as
+/// `localhost` or that of a load balancer may lead to another member.
+async fn check_member(client: &Client, member: &Member) -> Vec<Check> {
+    let Some(at_member) = client.at(&member.client_ur_ls) else {
+        let url = member.client_ur_ls.first().map_or(NO_URL, String::as_str).to_owned();
+        let outcome = Err(no_usable_url(member, client));
+        return vec![Check { url, took: Duration::ZERO, outcome }];
     };
-    join_all(members.iter().map(check)).await.into_iter().flatten().collect()
+    let mut checks = check_endpoints(&at_member).await;
+    let is_own = |check: &Check| check.outcome.as_ref().is_ok_and(|id| *id == member.id);
+    if member.id == PROXY_ID || checks.iter().any(is_own) {
+        return checks;
+    }
+    let id = id_text(member.id);
+    for Check { url, outcome, .. } in &mut checks {
+        *outcome = Err(match outcome {
+            Ok(other) => Error::failed(
+                format!("member {} answers at {url} in place of member {id}", id_text(*other)),
+                NAME_THE_MEMBERS,
+            ),
+            Err(error) if member.is_learner && error.says("learner") => Error::failed(
+                format!("member {id} is a learner"),
+                format!("run `metastore member promote {id}`, or remove it"),
+            ),
+            Err(_) => continue,
+        });
+    }
+    checks
 }
 
 async fn check_endpoints(client: &Client) -> Vec<Check> {
     let check = async |mut client: Client| {
         let start = Instant::now();
-        let outcome = serves(&mut client).await.map(|()| start.elapsed());
-        Check { url: client.endpoint().to_string(), outcome }
+        let outcome = read(&mut client).await;
+        Check { url: client.endpoint().to_string(), took: start.elapsed(), outcome }
     };
     join_all(client.each().into_iter().map(check)).await
 }
 
-/// Returns a client for the URLs of a member. Fails unless one of them leads to this member alone.
-fn client_of(member: &Member, members: &[Member], client: &Client) -> Result<Client> {
+/// Returns the error for a member that advertises no URL which the client can use.
+fn no_usable_url(member: &Member, client: &Client) -> Error {
     let id = id_text(member.id);
     if member.client_ur_ls.is_empty() {
         let remedy = "start it and let it become a voter, or remove it";
-        return Err(Error::failed(format!("member {id} has not joined yet"), remedy));
+        return Error::failed(format!("member {id} has not joined yet"), remedy);
     }
-    let others = members.iter().filter(|other| other.id != member.id);
-    let mut own_urls = member.client_ur_ls.clone();
-    own_urls.retain(|url| !others.clone().any(|other| other.client_ur_ls.contains(url)));
-    client.at(&own_urls).and(client.at(&member.client_ur_ls)).ok_or_else(|| {
-        let scheme = client.endpoint().scheme();
-        Error::failed(
-            format!("member {id} advertises no {scheme} URL of its own"),
-            "name the members with --endpoints, and leave out --cluster",
-        )
-    })
+    let scheme = client.endpoint().scheme();
+    Error::failed(format!("member {id} advertises no {scheme} URL"), NAME_THE_MEMBERS)
 }
 
 /// Prints all checks. Fails with the first error among them.
 fn report(checks: Vec<Check>, out: &mut Output) -> Result<()> {
-    let printed = checks.iter().try_for_each(|Check { url, outcome }| match outcome {
-        Ok(took) => out.report(
+    let printed = checks.iter().try_for_each(|Check { url, took, outcome }| match outcome {
+        Ok(_) => out.report(
             &format!("{url} healthy {}ms", took.as_millis()),
             &json!({"url": url, "healthy": true, "took_ms": took.as_millis()}),
         ),
@@ -114,34 +137,5 @@ fn report(checks: Vec<Check>, out: &mut Output) -> Result<()> {
         )),
         Some((_, error)) => Err(error),
         None => printed,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use metastore_client::Access;
-
-    use super::*;
-
-    #[test]
-    fn a_member_is_checked_only_with_a_usable_url_of_its_own() {
-        let shared = "http://localhost:2379";
-        let endpoints = [shared.to_owned()];
-        let client = metastore_client::Client::new(&endpoints, Access::default(), Duration::ZERO);
-        let client = Client(client.unwrap());
-        let member = |id, urls: &[&str]| Member {
-            id,
-            client_ur_ls: urls.iter().map(ToString::to_string).collect(),
-            ..Member::default()
-        };
-        for (urls, checked) in [
-            (&[shared, "http://a:2379"][..], Some(2)),
-            (&[shared, "https://a:2379"], None),
-            (&[shared], None),
-        ] {
-            let members = [member(1, urls), member(2, &[shared])];
-            let at_member = client_of(&members[0], &members, &client).ok();
-            assert_eq!(at_member.map(|client| client.each().len()), checked, "{urls:?}");
-        }
     }
 }

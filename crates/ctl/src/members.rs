@@ -126,9 +126,12 @@ pub fn describe(member: &Member) -> Value {
 }
 
 pub async fn list(client: &mut Client, mode: Mode) -> Result<Vec<Member>> {
+    Ok(list_with_header(client, mode).await?.members)
+}
+
+pub async fn list_with_header(client: &mut Client, mode: Mode) -> Result<MemberListResponse> {
     let request = MemberListRequest { linearizable: mode != Mode::Local };
-    let answer: MemberListResponse = client.call(mode, "Cluster/MemberList", request).await?;
-    Ok(answer.members)
+    client.call(mode, "Cluster/MemberList", request).await
 }
 
 fn find<'a>(members: &'a [Member], typed: &str) -> Result<&'a Member> {

@@ -33,8 +33,8 @@ impl Sample {
     async fn take(client: &mut Client, reader: &mut Client) -> Self {
         let taken = Instant::now();
         let read = async {
-            match timeout(PROBE, health::serves(reader)).await {
-                Ok(outcome) => outcome.map(|()| taken.elapsed()).map_err(|error| error.what),
+            match timeout(PROBE, health::read(reader)).await {
+                Ok(outcome) => outcome.map(|_| taken.elapsed()).map_err(|error| error.what),
                 Err(_) => Err(format!("no answer within {PROBE:?}")),
             }
         };

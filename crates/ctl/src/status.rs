@@ -357,5 +357,5 @@ fn uptime(seconds: u64) -> String {
 
 /// Returns whether a linearizable read succeeds in time.
 async fn serves_within(client: &mut Client, time_limit: Duration) -> bool {
-    matches!(timeout(time_limit, health::serves(client)).await, Ok(Ok(())))
+    matches!(timeout(time_limit, health::read(client)).await, Ok(Ok(_)))
 }

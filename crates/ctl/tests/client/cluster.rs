@@ -1,6 +1,11 @@
 //! The commands for members, alarms and users.
 
-use metastore_harness::testing::{Cluster, free_port};
+use std::path::Path;
+
+use metastore_harness::{
+    Member, Place, built_binary,
+    testing::{Cluster, free_port},
+};
 
 use crate::Shell;
 
@@ -33,6 +38,22 @@ pub fn administration(sh: &Shell) {
     assert_eq!(sh.ok("$M user get ada; $M role get app"), "");
     sh.ok("$M user del ada && $M role del app");
     assert_eq!(sh.ok("$M user list; $M role list"), "root\n");
+}
+
+/// Starts three members with etcd's command line.
+async fn start_as_etcd(dir: &Path) -> [Member; 3] {
+    let binary = built_binary().expect("the program is built");
+    let place = || Place::on_loopback().expect("free ports");
+    let mut members = [1, 2, 3].map(|id| Member::new(id, &binary, place(), dir).expect("a member"));
+    let entries = members.each_ref().map(Member::etcd_entry).join(",");
+    for member in &mut members {
+        member.use_etcd_flags(&entries);
+        member.start().expect("a start");
+    }
+    for member in &mut members {
+        member.wait_ready().await.expect("a ready member");
+    }
+    members
 }
 
 #[tokio::test]
@@ -74,6 +95,31 @@ async fn health_counts_a_member_that_its_endpoint_has_not_heard_of() {
 }
 
 #[tokio::test]
+async fn health_needs_an_answer_of_each_member_itself() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut members = start_as_etcd(dir.path()).await;
+    let first_url = members[0].endpoint().url().to_owned();
+    let alias = first_url.replace("127.0.0.1", "localhost");
+    let sh = Shell(first_url);
+    let third = &mut members[2];
+    let own_url = third.endpoint().url().to_owned();
+    let mut advertise = async |urls: &str| {
+        third.kill();
+        third.set("--advertise-client-urls", urls);
+        third.start().expect("a start");
+        sh.until(&format!("$M member list | grep -E ' {urls}( |$)'")).await;
+    };
+
+    advertise(&format!("{own_url},{alias}")).await;
+    assert_eq!(sh.ok("$M endpoint health --cluster").lines().count(), 4);
+    advertise(&own_url.replace("http", "https")).await;
+    sh.fails("$M endpoint health --cluster", 1, "advertises no http URL");
+    advertise(&alias).await;
+    third.kill();
+    sh.fails("$M endpoint health --cluster", 1, &format!("answers at {alias} in place of"));
+}
+
+#[tokio::test]
 async fn an_alarm_fails_the_status_until_it_is_disarmed() {
     let cluster = Cluster::start(1).await;
     let sh = Shell::of(&cluster, &[1]);
@@ -100,6 +146,7 @@ async fn a_learner_that_has_caught_up_is_promoted() {
     let (dir, port) = (cluster.dir().display(), free_port());
     let _new = sh.start(&format!("cd '{dir}' && exec {start} --port {port} 2>new.log"));
     sh.until("$M status | grep '^2 .* learner'").await;
+    sh.until("$M endpoint health --cluster --timeout 1s 2>&1 | grep 'member promote 2'").await;
     sh.until("$M member promote 2").await;
     sh.until("$M status | grep '^2 .* follower'").await;
 }
