@@ -5,13 +5,17 @@ use metastore_proto::etcdserverpb::{
     MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest, MoveLeaderRequest,
 };
 use serde_json::{Value, json};
+use tokio::time::{Duration, Instant, sleep};
 
 use crate::{
-    client::{Client, Mode},
+    client::{Client, Mode, PAUSE},
     error::{Error, Result},
     output::{Output, confirm, is_interactive, note},
     status,
 };
+
+/// Time for which voters must have been connected before `--strict-reconfig-check` allows an addition.
+const HEALTH_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, clap::Subcommand)]
 pub enum Membership {
@@ -184,7 +188,8 @@ async fn replace(
     yes: bool,
 ) -> Result<()> {
     let old = find(members, typed)?;
-    let (id, mut new) = (id_text(old.id), old.clone());
+    let id = id_text(old.id);
+    let mut new = old.clone();
     if status::of_member(client, old).await.is_some() {
         return Err(Error::failed(format!("member {id} is running"), "check the id, or stop it"));
     }
@@ -192,14 +197,28 @@ async fn replace(
         if members.iter().any(|other| other.peer_ur_ls.contains(&url)) {
             return Err(Error::failed(format!("another member has {url}"), "name a free peer URL"));
         }
-        (new.peer_ur_ls, new.client_ur_ls) = (vec![url], Vec::new());
+        new.peer_ur_ls = vec![url];
+        new.client_ur_ls.clear();
     }
     remove(client, old, yes).await?;
     let urls = new.peer_ur_ls.join(",");
-    add(client, out, new).await.map_err(|error| {
+    add_when_healthy(client, out, &new).await.map_err(|error| {
         let what = format!("member {id} is removed, but adding the new one failed: {}", error.what);
         Error::new(error.exit, what, format!("run `metastore member add {urls}`"))
     })
+}
+
+/// Adds a member. Waits for voters that have connected too recently to count as healthy.
+async fn add_when_healthy(client: &mut Client, out: &mut Output, new: &Member) -> Result<()> {
+    let deadline = Instant::now() + HEALTH_INTERVAL + client.timeout;
+    loop {
+        match add(client, out, new.clone()).await {
+            Err(error) if error.says("unhealthy cluster") && Instant::now() < deadline => {
+                sleep(PAUSE).await;
+            }
+            outcome => return outcome,
+        }
+    }
 }
 
 async fn add(client: &mut Client, out: &mut Output, mut new: Member) -> Result<()> {

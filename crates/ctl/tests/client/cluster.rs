@@ -72,6 +72,20 @@ async fn the_printed_command_replaces_a_member() {
 }
 
 #[tokio::test]
+async fn a_replacement_waits_for_a_voter_that_has_just_started() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let [mut asked, _other, mut lost] = start_as_etcd(dir.path()).await;
+    let sh = Shell(asked.endpoint().url().to_owned());
+    sh.until("$M endpoint health --cluster").await;
+    lost.kill();
+    asked.kill();
+    asked.start().expect("a start");
+    asked.wait_ready().await.expect("a ready member");
+    let added = sh.json(&format!("$M member replace {}", lost.peer_url()));
+    assert_eq!(added["peer_urls"][0], lost.peer_url());
+}
+
+#[tokio::test]
 async fn health_counts_a_member_that_its_endpoint_has_not_heard_of() {
     let mut cluster = Cluster::start(3).await;
     cluster.lead(1).await;
