@@ -34,7 +34,7 @@ use silence::ReceivedBytes;
 pub const PAUSE: Duration = Duration::from_millis(100);
 
 /// Time for a member to greet at the first attempt, if there are others.
-const GREETING: Duration = Duration::from_secs(1);
+const GREETING_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Time for the answer to a request of [`Mode::Patient`].
 const FOR_EVER: Duration = Duration::from_secs(365 * 24 * 3600);
@@ -389,7 +389,7 @@ impl Client {
     /// one has given a token. Frozen members do not use up the time that the request needs.
     async fn await_token(&mut self, failing_since: Instant) -> Result<bool> {
         let election_end = failing_since + ELECTION_WAIT.min(self.timeout / 2);
-        let limit = election_end.max(Instant::now() + GREETING.min(self.timeout / 2));
+        let limit = election_end.max(Instant::now() + GREETING_TIMEOUT.min(self.timeout / 2));
         let asking = async {
             loop {
                 for _ in 0..self.endpoints.len() {
@@ -431,7 +431,8 @@ impl Client {
             return Ok(channel.clone());
         }
         let count = self.endpoints.len();
-        let mut patience = if count == 1 { self.timeout } else { GREETING.min(self.timeout / 3) };
+        let mut patience =
+            if count == 1 { self.timeout } else { GREETING_TIMEOUT.min(self.timeout / 3) };
         loop {
             let (mut causes, mut unfit) = (Vec::new(), None);
             for _ in 0..count {

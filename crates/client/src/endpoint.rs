@@ -186,7 +186,7 @@ impl Endpoint {
     /// # Errors
     /// When the member refuses the user, or does not answer.
     pub async fn log_in(&self, pass: &mut Pass) -> Result<(), Unusable> {
-        match timeout(PATIENCE, pass.log_in(self)).await.unwrap_or_else(|late| Err(late.into())) {
+        match timeout(PATIENCE, pass.log_in(self)).await? {
             Ok(()) => Ok(()),
             Err(Trouble::Refused(why)) => {
                 let user = self.login().map(Login::user).unwrap_or_default().escape_debug();

@@ -17,7 +17,7 @@ use tokio::{
 };
 use tonic::metadata::MetadataMap;
 
-use super::{Client, GREETING, Mode, unary};
+use super::{Client, GREETING_TIMEOUT, Mode, unary};
 
 /// Interval at which a member that owes an answer is asked for a sign of life, if there are others.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -59,7 +59,7 @@ impl Client {
             if let Some(channel) = self.channel.clone().filter(|_| is_silent()) {
                 let probe =
                     unary::<(), ()>(channel, MetadataMap::new(), Mode::Local, PROBE_METHOD, ());
-                let _counted_as_bytes = timeout(GREETING, probe).await;
+                let _counted_as_bytes = timeout(GREETING_TIMEOUT, probe).await;
             }
             if !is_silent() {
                 continue;
