@@ -165,8 +165,12 @@ impl Lineage {
 
 impl fmt::Display for Lineage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let pairs = self.0.iter().map(|(id, incarnation)| format!("{id:x}={incarnation:x}"));
-        f.write_str(&Vec::from_iter(pairs).join(" "))
+        let mut separator = "";
+        for (id, incarnation) in &self.0 {
+            write!(f, "{separator}{id:x}={incarnation:x}")?;
+            separator = " ";
+        }
+        Ok(())
     }
 }
 

@@ -18,6 +18,7 @@ mod world;
 use std::{
     cell::RefCell,
     panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
+    thread,
 };
 
 use metastore::proto::{Member, Members};
@@ -102,9 +103,19 @@ fn traced<T>(run: impl FnOnce(&RefCell<Vec<String>>) -> T) -> T {
 }
 
 /// Tries every action, and so on to a depth. Returns the number of worlds that it has checked.
-fn explore(before: &World, depth: u64, trace: &RefCell<Vec<String>>) -> u64 {
+/// Leaves out the orders that lack a `required` action.
+fn explore(
+    before: &World,
+    depth: u64,
+    required: Option<Action>,
+    trace: &RefCell<Vec<String>>,
+) -> u64 {
     let mut checked = 0;
     for (action, at) in before.all().flat_map(|at| before.actions().map(|action| (action, at))) {
+        let still_required = required.filter(|required| *required != action);
+        if depth == 1 && still_required.is_some() {
+            continue;
+        }
         trace.borrow_mut().push(format!("{action:?} {at}"));
         let mut world = before.clone();
         if world.act(action, at) {
@@ -113,7 +124,7 @@ fn explore(before: &World, depth: u64, trace: &RefCell<Vec<String>>) -> u64 {
             check(&world);
             checked += 1;
             if depth > 1 {
-                checked += explore(&world, depth - 1, trace);
+                checked += explore(&world, depth - 1, still_required, trace);
             }
         }
         trace.borrow_mut().pop();
@@ -137,18 +148,26 @@ fn with_healing_the_rules_hold_in_every_order_of_actions() {
     explore_all(&healing::SHAPES, healing::healing);
 }
 
-/// Explores each beginning of each shape. `make` returns the empty world of a shape.
+/// Explores each shape on a thread of its own. `make` returns the empty world of a shape.
 fn explore_all(shapes: &[Shape], make: fn(Shape) -> World) {
-    let depth = setting("LIFECYCLE_DEPTH", 2);
-    for shape in shapes {
-        for (number, world) in beginnings(make(*shape)).iter().enumerate() {
-            let checked = traced(|trace| {
-                trace.borrow_mut().push(format!("beginning {number} of {shape:?}"));
-                explore(world, depth, trace)
-            });
-            println!("{shape:?}, beginning {number}: {checked} worlds");
-            assert!(checked > 0);
+    thread::scope(|scope| {
+        for shape in shapes {
+            scope.spawn(move || explore_beginnings(*shape, make(*shape)));
         }
+    });
+}
+
+fn explore_beginnings(shape: Shape, empty: World) {
+    let depth = setting("LIFECYCLE_DEPTH", 2);
+    // A firewall exists only after a cut. The tests with partitions have all other orders.
+    let required = empty.has_one_way_cuts.then_some(Action::Cut);
+    for (number, world) in beginnings(empty).iter().enumerate() {
+        let checked = traced(|trace| {
+            trace.borrow_mut().push(format!("beginning {number} of {shape:?}"));
+            explore(world, depth, required, trace)
+        });
+        println!("{shape:?}, beginning {number}: {checked} worlds");
+        assert!(checked > 0);
     }
 }
 

@@ -150,7 +150,7 @@ impl Check {
             Self::Lifecycle => "lifecycle::the_rules_hold_in_every_order_of_actions_for_three",
             Self::OlderCopies => "lifecycle::older_copies::",
             Self::BesideEtcd => "lifecycle::beside_etcd::the_rules_hold_for_every_mix_with",
-            Self::OneWay => "lifecycle::one_way::",
+            Self::OneWay => "lifecycle::one_way::a_forced_side_without_a_quorum",
             Self::Healing => "lifecycle::healing::",
             Self::MachineModel => "machine_model::the_state_machine_in_memory_matches_the_model",
             Self::MachineScripts => "machine_scripts::",
