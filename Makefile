@@ -129,8 +129,8 @@ migrate: build ## move from a live etcd under Kubernetes' API server, Patroni an
 verify: deps ## check formatting, lints and documentation
 	@scripts/deps.sh lint
 	$(CARGO) fmt --all --check
-	$(CARGO) clippy --workspace --all-targets --features metastore-fuzz/guided -- -D warnings
-	$(CARGO) clippy --features mutants --example mutants --tests -- -D warnings
+	$(CARGO) clippy --workspace --all-targets --features metastore-fuzz/guided,mutants -- -D warnings
+	$(CARGO) clippy $(PARTS) --features metastore-fuzz/guided -- -D warnings
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --no-deps --workspace --lib --examples
 
 lint: ## lint shell, JavaScript and Python files, except those in scripts/lint/exempt.txt
