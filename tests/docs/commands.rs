@@ -114,7 +114,9 @@ fn check_lines(code: &str, variables: &mut Variables, is_mention: bool) -> Vec<S
 }
 
 fn wrong_commands(page: &Page) -> Vec<String> {
-    let (mut findings, mut variables) = (Vec::new(), Variables::new());
+    let mut findings = Vec::new();
+    // The installation guide has its reader set this one on each machine.
+    let mut variables = Variables::from([("ID".to_owned(), "2".to_owned())]);
     for script in &page.scripts {
         let output = Command::new("bash").args(["-n", "-c", script]).output().expect("run bash");
         findings.extend(verdict(&output).err().map(|why| format!("{script}    {why}")));

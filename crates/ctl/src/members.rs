@@ -1,8 +1,11 @@
 //! `member` and `leader`.
 
-use metastore_proto::etcdserverpb::{
-    Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
-    MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest, MoveLeaderRequest,
+use metastore_proto::{
+    etcdserverpb::{
+        Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
+        MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest, MoveLeaderRequest,
+    },
+    urls,
 };
 use serde_json::{Value, json};
 use tokio::time::{Duration, Instant, sleep};
@@ -103,13 +106,12 @@ impl Membership {
     }
 }
 
+/// Normalizes a peer URL as the server does, so that `replace` refuses a wrong one before the removal.
 fn peer_url(text: &str) -> Result<String, String> {
-    let url = text.trim_end_matches('/').to_ascii_lowercase();
-    let is_valid = url.parse().is_ok_and(|uri: http::Uri| {
-        let is_bare = uri.path() == "/" && !url.contains(['?', '#', '@', ',']);
-        is_bare && matches!((uri.scheme_str(), uri.port_u16()), (Some("http" | "https"), Some(1..)))
-    });
-    if is_valid { Ok(url) } else { Err("write http://host:port or https://host:port".into()) }
+    let wrong = |reason: &str| format!("{reason}; write http://host:port or https://host:port");
+    let url = urls::normalize(text.trim().trim_end_matches('/')).map_err(|it| wrong(&it))?;
+    let (_, port) = urls::split_url(&url);
+    port.map(|_| url).ok_or_else(|| wrong("it has no port"))
 }
 
 /// Returns whether an id is one of metastore's small numbers, and not one of etcd's hashes.

@@ -17,6 +17,8 @@ mod replication;
 mod stamps;
 #[warn(missing_docs, clippy::all)]
 pub mod txn_json;
+#[warn(missing_docs, clippy::all)]
+pub mod urls;
 
 pub use keys::{End, KeyRange};
 pub use members::split_urls;

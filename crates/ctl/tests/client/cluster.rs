@@ -65,6 +65,11 @@ async fn the_printed_command_replaces_a_member() {
     sh.fails("$M member replace 3", 1, "is running");
     cluster.node_mut(3).kill();
     assert!(sh.ok("$M status").contains("unreachable"));
+    for mistyped in ["http://127.0.0.256:2380", "http://:2380", "http://host"] {
+        sh.start(&format!("$M member replace 3 {mistyped}")).ends(2);
+    }
+    let taken = cluster.node(2).peer_url().replace(".1:", ".1:0");
+    sh.fails(&format!("$M member replace 3 {taken}"), 1, "another member has");
     let start = sh.ok("$M member replace 3").replacen("metastore", "$M", 1);
     let dir = cluster.dir().display();
     let _new = sh.start(&format!("cd '{dir}' && exec {} 2>new.log", start.trim()));
