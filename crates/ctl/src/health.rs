@@ -1,7 +1,7 @@
 //! `health`: a linearizable read at each endpoint, or at each member.
 
 use futures_util::future::join_all;
-use metastore_proto::etcdserverpb::{Member, RangeRequest};
+use metastore_proto::etcdserverpb::{Member, MemberListResponse, RangeRequest, ResponseHeader};
 use serde_json::json;
 use tokio::time::{Duration, Instant};
 
@@ -15,9 +15,6 @@ use crate::{
 /// Stands for the URL of a member that advertises none.
 const NO_URL: &str = "-";
 
-/// Remedy for a member that its advertised URLs do not lead to.
-const NAME_THE_MEMBERS: &str = "name the members with --endpoints, and leave out --cluster";
-
 /// Id under which etcd's gRPC proxy lists itself. Any member may answer for it.
 const PROXY_ID: u64 = 0;
 
@@ -25,12 +22,12 @@ const PROXY_ID: u64 = 0;
 struct Check {
     url: String,
     took: Duration,
-    /// Id of the member that has answered.
-    outcome: Result<u64>,
+    /// Header of the answer, which names its sender.
+    outcome: Result<ResponseHeader>,
 }
 
-/// Makes a linearizable read. Returns the id of the member that has answered.
-pub async fn read(client: &mut Client) -> Result<u64> {
+/// Makes a linearizable read. Returns the header of the answer.
+pub async fn read(client: &mut Client) -> Result<ResponseHeader> {
     let count = RangeRequest { key: "health".into(), count_only: true, ..RangeRequest::default() };
     let header = match client.range(count).await {
         // Every user may read the members, also where the keys are those of another cluster.
@@ -39,7 +36,7 @@ pub async fn read(client: &mut Client) -> Result<u64> {
         }
         outcome => outcome?.header,
     };
-    Ok(header.unwrap_or_default().member_id)
+    Ok(header.unwrap_or_default())
 }
 
 /// Reports the health of each endpoint.
@@ -50,42 +47,50 @@ pub async fn of_endpoints(client: &Client, out: &mut Output) -> Result<()> {
 /// Reports the health of each member. One that cannot be asked fails, because scripts stop the next
 /// member when this passes.
 pub async fn of_members(client: &mut Client, out: &mut Output) -> Result<()> {
-    let members = members::list(client, Mode::Local).await?;
-    let mut checks = check_members(client, &members).await;
+    let local = members::list_with_header(client, Mode::Local).await?;
+    let mut checks = check_members(client, &local).await;
     // That list needed no quorum, so it may lack a new member.
     if checks.iter().all(|check| check.outcome.is_ok()) {
-        let current = members::list(client, Mode::Read).await?;
-        if current != members {
+        let current = members::list_with_header(client, Mode::Read).await?;
+        if current.members != local.members {
             checks = check_members(client, &current).await;
         }
     }
     report(checks, out)
 }
 
-async fn check_members(client: &Client, members: &[Member]) -> Vec<Check> {
-    let checks = members.iter().map(|member| check_member(client, member));
+async fn check_members(client: &Client, list: &MemberListResponse) -> Vec<Check> {
+    let cluster_id = members::cluster_id(list.header);
+    let checks = list.members.iter().map(|member| check_member(client, member, cluster_id));
     join_all(checks).await.into_iter().flatten().collect()
 }
 
 /// Checks the URLs of a member. It has to answer at one of them itself, because a URL such as
 /// `localhost` or that of a load balancer may lead to another member.
-async fn check_member(client: &Client, member: &Member) -> Vec<Check> {
+async fn check_member(client: &Client, member: &Member, cluster_id: u64) -> Vec<Check> {
     let Some(at_member) = client.at(&member.client_ur_ls) else {
         let url = member.client_ur_ls.first().map_or(NO_URL, String::as_str).to_owned();
         let outcome = Err(no_usable_url(member, client));
         return vec![Check { url, took: Duration::ZERO, outcome }];
     };
     let mut checks = check_endpoints(&at_member).await;
-    let is_own = |check: &Check| check.outcome.as_ref().is_ok_and(|id| *id == member.id);
-    if member.id == PROXY_ID || checks.iter().any(is_own) {
+    let mut headers = checks.iter().flat_map(|check| &check.outcome);
+    if member.id == PROXY_ID || headers.any(|it| members::is_sender(member, cluster_id, it)) {
         return checks;
     }
     let id = id_text(member.id);
     for Check { url, outcome, .. } in &mut checks {
         *outcome = Err(match outcome {
+            Ok(other) if other.cluster_id != cluster_id => Error::failed(
+                format!("another cluster answers at {url} in place of member {id}"),
+                "check the options and the data directory of the process there",
+            ),
             Ok(other) => Error::failed(
-                format!("member {} answers at {url} in place of member {id}", id_text(*other)),
-                NAME_THE_MEMBERS,
+                format!(
+                    "member {} answers at {url} in place of member {id}",
+                    id_text(other.member_id)
+                ),
+                "see with `metastore status` whether it runs, and give it a client URL of its own",
             ),
             Err(error) if member.is_learner && error.says("learner") => Error::failed(
                 format!("member {id} is a learner"),
@@ -114,7 +119,8 @@ fn no_usable_url(member: &Member, client: &Client) -> Error {
         return Error::failed(format!("member {id} has not joined yet"), remedy);
     }
     let scheme = client.endpoint().scheme();
-    Error::failed(format!("member {id} advertises no {scheme} URL"), NAME_THE_MEMBERS)
+    let remedy = "name the members with --endpoints, and leave out --cluster";
+    Error::failed(format!("member {id} advertises no {scheme} URL"), remedy)
 }
 
 /// Prints all checks. Fails with the first error among them.

@@ -4,6 +4,7 @@ use metastore_proto::{
     etcdserverpb::{
         Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
         MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest, MoveLeaderRequest,
+        ResponseHeader,
     },
     urls,
 };
@@ -124,6 +125,16 @@ pub fn id_text(id: u64) -> String {
     if is_small(id) { id.to_string() } else { format!("{id:x}") }
 }
 
+pub fn cluster_id(header: Option<ResponseHeader>) -> u64 {
+    header.unwrap_or_default().cluster_id
+}
+
+/// Returns whether an answer comes from a member. Its id alone does not show that: after a wipe, the
+/// same flags give it the same id in another cluster.
+pub fn is_sender(member: &Member, cluster_id: u64, header: &ResponseHeader) -> bool {
+    header.cluster_id == cluster_id && header.member_id == member.id
+}
+
 pub fn describe(member: &Member) -> Value {
     json!({
         "id": id_text(member.id), "name": member.name, "learner": member.is_learner,
@@ -192,7 +203,7 @@ async fn replace(
     let old = find(members, typed)?;
     let id = id_text(old.id);
     let mut new = old.clone();
-    if status::of_member(client, old).await.is_some() {
+    if status::is_running(client, old).await? {
         return Err(Error::failed(format!("member {id} is running"), "check the id, or stop it"));
     }
     if let Some(url) = peer_url.filter(|url| !old.peer_ur_ls.contains(url)) {
@@ -278,7 +289,7 @@ impl Leader {
         let target = self.member.map_or(Ok(leader), |typed| find(&members, &typed))?;
         if target.id != leader.id {
             // Only the leader takes this request.
-            let found = status::of_member(client, leader).await;
+            let found = status::of_member(client, leader, cluster_id(status.header)).await;
             let (mut at_leader, _) = found.ok_or_else(|| {
                 Error::failed("the leader cannot be reached", "add its URL to --endpoints")
             })?;

@@ -14,7 +14,7 @@ use crate::{
     error::{Error, Result},
     health,
     maintenance::{alarm_name, alarms},
-    members::{self, id_text},
+    members::{self, cluster_id, id_text},
     monitor,
     output::{Output, note},
 };
@@ -82,14 +82,33 @@ pub async fn of(client: &mut Client) -> Result<StatusResponse> {
 
 /// Returns a client of one member, and its state. Also looks among the endpoints, because the URL
 /// that a member advertises may be out of this machine's reach.
-pub async fn of_member(client: &Client, member: &Member) -> Option<(Client, StatusResponse)> {
+pub async fn of_member(
+    client: &Client,
+    member: &Member,
+    cluster_id: u64,
+) -> Option<(Client, StatusResponse)> {
     let probe = async |mut client: Client| {
         let status = timeout(PROBE, of(&mut client)).await.ok()?.ok()?;
-        (status.header?.member_id == member.id).then_some((client, status))
+        members::is_sender(member, cluster_id, &status.header?).then_some((client, status))
     };
     let candidates = client.each().into_iter().chain(client.at(&member.client_ur_ls));
     let probes: FuturesUnordered<_> = candidates.map(probe).collect();
     probes.filter_map(std::future::ready).next().await
+}
+
+/// Returns whether a member runs. Also asks the cluster, because the member may advertise no URL
+/// that leads to it from this machine. Of other members, etcd names only the leader.
+pub async fn is_running(client: &mut Client, member: &Member) -> Result<bool> {
+    let cluster_id = cluster_id(of(client).await?.header);
+    if of_member(client, member, cluster_id).await.is_some() {
+        return Ok(true);
+    }
+    let id = id_text(member.id);
+    let answers_peers = |row: &Value| row["id"] == id && (is_up(row) || row["role"] == "older");
+    match reported(client, &[]).await {
+        Some(rows) => Ok(rows.iter().any(answers_peers)),
+        None => Ok(of(client).await?.leader == member.id),
+    }
 }
 
 async fn status(client: &mut Client, out: &mut Output) -> Result<()> {
@@ -273,7 +292,8 @@ async fn reported(client: &mut Client, members: &[Member]) -> Option<Vec<Value>>
 /// Returns the rows by asking each member over gRPC.
 async fn collected(client: &mut Client, members: &[Member]) -> Result<Vec<Value>> {
     let own = of(client).await?;
-    let found = join_all(members.iter().map(|member| of_member(client, member))).await;
+    let cluster_id = cluster_id(own.header);
+    let found = join_all(members.iter().map(|member| of_member(client, member, cluster_id))).await;
     let states: Vec<_> = found.into_iter().map(|found| found.map(|(_, state)| state)).collect();
     let raised = match own.leader {
         0 => Vec::new(),

@@ -114,7 +114,7 @@ async fn health_counts_a_member_that_its_endpoint_has_not_heard_of() {
 }
 
 #[tokio::test]
-async fn health_needs_an_answer_of_each_member_itself() {
+async fn advertised_urls_hide_neither_a_dead_member_nor_a_running_one() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut members = start_as_etcd(dir.path()).await;
     let first_url = members[0].endpoint().url().to_owned();
@@ -122,6 +122,7 @@ async fn health_needs_an_answer_of_each_member_itself() {
     let sh = Shell(first_url);
     let third = &mut members[2];
     let own_url = third.endpoint().url().to_owned();
+    let peer_url = third.peer_url();
     let mut advertise = async |urls: &str| {
         third.kill();
         third.set("--advertise-client-urls", urls);
@@ -133,9 +134,25 @@ async fn health_needs_an_answer_of_each_member_itself() {
     assert_eq!(sh.ok("$M endpoint health --cluster").lines().count(), 4);
     advertise(&own_url.replace("http", "https")).await;
     sh.fails("$M endpoint health --cluster", 1, "advertises no http URL");
+    sh.fails(&format!("$M member replace {peer_url}"), 1, "is running");
     advertise(&alias).await;
     third.kill();
     sh.fails("$M endpoint health --cluster", 1, &format!("answers at {alias} in place of"));
+}
+
+#[tokio::test]
+async fn a_wiped_member_that_has_founded_another_cluster_counts_as_lost() {
+    let mut cluster = Cluster::start(3).await;
+    let sh = Shell::of(&cluster, &[1]);
+    sh.until("$M endpoint health --cluster").await;
+    let empty_dir = cluster.dir().join("empty").display().to_string();
+    let wiped = cluster.node_mut(3);
+    wiped.kill();
+    wiped.set("--data-dir", empty_dir);
+    wiped.set("--cluster", format!("3={}", wiped.peer_url()));
+    wiped.start().await;
+    sh.fails("$M endpoint health --cluster", 1, "another cluster answers");
+    assert_eq!(sh.json("$M member replace 3")["id"], "4");
 }
 
 #[tokio::test]
