@@ -15,7 +15,7 @@ use crate::{
     client::{Client, Mode, PAUSE},
     error::{Error, Result},
     output::{Output, confirm, is_interactive, note},
-    status,
+    standby, status,
 };
 
 /// Time for which voters must have been connected before `--strict-reconfig-check` allows an addition.
@@ -214,39 +214,64 @@ async fn replace(
         new.client_ur_ls.clear();
     }
     remove(client, old, yes).await?;
-    let urls = new.peer_ur_ls.join(",");
-    add_when_healthy(client, out, &new).await.map_err(|error| {
-        let what = format!("member {id} is removed, but adding the new one failed: {}", error.what);
-        Error::new(error.exit, what, format!("run `metastore member add {urls}`"))
+    add_replacement(client, out, &id, &new).await
+}
+
+/// Adds a member in place of a removed one. Waits for voters that have connected too recently to count
+/// as healthy.
+async fn add_replacement(
+    client: &mut Client,
+    out: &mut Output,
+    removed_id: &str,
+    new: &Member,
+) -> Result<()> {
+    let role = if new.is_learner { " --learner" } else { "" };
+    let command = format!("metastore member add {}{role}", new.peer_ur_ls.join(","));
+    let is_unhealthy = |error: &Error| error.says("unhealthy cluster");
+    let deadline = Instant::now() + HEALTH_INTERVAL + client.timeout;
+    let mut added = add(client, out, new.clone()).await;
+    if added.as_ref().is_err_and(is_unhealthy) {
+        // Whoever interrupts the wait has to know what is left to do.
+        note(&format!("removed member {removed_id}; waiting until the voters allow `{command}`"));
+    }
+    while added.as_ref().is_err_and(is_unhealthy) && Instant::now() < deadline {
+        sleep(PAUSE).await;
+        added = add(client, out, new.clone()).await;
+    }
+    added.map_err(|error| {
+        let cause = &error.what;
+        let what =
+            format!("member {removed_id} is removed, but adding the new one failed: {cause}");
+        let first = if is_unhealthy(&error) {
+            "start or remove the voters that are down, then "
+        } else {
+            ""
+        };
+        Error::new(error.exit, what, format!("{first}run `{command}`"))
     })
 }
 
-/// Adds a member. Waits for voters that have connected too recently to count as healthy.
-async fn add_when_healthy(client: &mut Client, out: &mut Output, new: &Member) -> Result<()> {
-    let deadline = Instant::now() + HEALTH_INTERVAL + client.timeout;
-    loop {
-        match add(client, out, new.clone()).await {
-            Err(error) if error.says("unhealthy cluster") && Instant::now() < deadline => {
-                sleep(PAUSE).await;
-            }
-            outcome => return outcome,
-        }
-    }
-}
-
 async fn add(client: &mut Client, out: &mut Output, mut new: Member) -> Result<()> {
+    let follow = follow_option(client).await.unwrap_or_default();
     let request =
         MemberAddRequest { peer_ur_ls: new.peer_ur_ls.clone(), is_learner: new.is_learner };
     let answer: MemberAddResponse = client.call(Mode::Write, "Cluster/MemberAdd", request).await?;
     new.id = answer.member.map_or(0, |member| member.id);
-    let (id, start) = (id_text(new.id), start_command(&new, &answer.members));
+    let id = id_text(new.id);
+    let start = start_command(&new, &answer.members) + &follow;
     if !out.is_json {
         note(&format!(
-            "added member {id}; start it with an empty data directory, adding your options for \
-             clients and TLS:"
+            "added member {id}; start it with an empty data directory, adding the other members' \
+             options, such as those for clients, TLS and back-ups:"
         ));
     }
     out.report(&start, &json!({"id": id, "peer_urls": new.peer_ur_ls, "start": start}))
+}
+
+/// Returns the option that a new member of a standby needs: nothing is copied while one without it leads.
+async fn follow_option(client: &mut Client) -> Option<String> {
+    let following = standby::ask(client, Mode::Local).await.ok()?.replication?.following?;
+    Some(format!(" --follow {}", shlex::try_quote(&following.urls).ok()?))
 }
 
 /// Returns the line of shell that starts a new member, in the kind of options that its cluster has.
@@ -260,7 +285,8 @@ fn start_command(new: &Member, members: &[Member]) -> String {
     let entries = members.iter().flat_map(|member| {
         member.peer_ur_ls.iter().map(move |url| format!("{}={url}", name(member)))
     });
-    let (own, cluster) = (quoted(&name(new)), quoted(&entries.collect::<Vec<_>>().join(",")));
+    let own = quoted(&name(new));
+    let cluster = quoted(&entries.collect::<Vec<_>>().join(","));
     if is_small(new.id) {
         let port =
             new.client_ur_ls.first().and_then(|url| url.parse::<http::Uri>().ok()?.port_u16());

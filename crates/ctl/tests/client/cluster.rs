@@ -91,6 +91,35 @@ async fn a_replacement_waits_for_a_voter_that_has_just_started() {
 }
 
 #[tokio::test]
+async fn a_waiting_replacement_names_the_step_that_is_left() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let [asked, _other, mut lost] = start_as_etcd(dir.path()).await;
+    let sh = Shell(asked.endpoint().url().to_owned());
+    let url = format!("http://127.0.0.1:{}", free_port());
+    sh.until(&format!("$M member add {url} --learner")).await;
+    lost.kill();
+    let mut replace = sh.start(&format!("exec $M member replace {url} 2>&1"));
+    replace.read_until(&format!("the voters allow `metastore member add {url} --learner`"));
+    lost.start().expect("a start");
+    replace.ends(0);
+}
+
+#[tokio::test]
+async fn a_standby_copies_under_a_leader_that_the_printed_command_has_started() {
+    let source = Cluster::start(1).await;
+    let standby = Cluster::start_with(1, &[("--follow", source.http(1).url())]).await;
+    let sh = Shell::of(&standby, &[1]);
+    sh.until("$M follow status").await;
+    let add = format!("$M member add http://127.0.0.1:{}", free_port());
+    let start = sh.ok(&add).trim().replacen("metastore", "$M", 1);
+    let dir = standby.dir().display();
+    let _new = sh.start(&format!("cd '{dir}' && exec {start} --port {} 2>new.log", free_port()));
+    sh.until("$M leader 2").await;
+    source.http(1).put("key", "new").await;
+    sh.until("$M get key --stale").await;
+}
+
+#[tokio::test]
 async fn health_counts_a_member_that_its_endpoint_has_not_heard_of() {
     let mut cluster = Cluster::start(3).await;
     cluster.lead(1).await;
