@@ -28,9 +28,10 @@ pub enum Membership {
     List,
     /// Add a member, and print the command that starts it.
     Add {
-        /// URL at which the other members reach the new one.
-        #[arg(value_parser = peer_url)]
-        peer_url: String,
+        /// URL at which the other members reach the new one; several are separated by commas.
+        #[arg(value_name = "PEER_URL", value_parser = peer_url, value_delimiter = ',')]
+        #[arg(required = true, num_args = 1, action = clap::ArgAction::Set)]
+        peer_urls: Vec<String>,
         /// Keep the member without a vote until it is promoted.
         #[arg(long)]
         learner: bool,
@@ -79,8 +80,8 @@ impl Membership {
                 let rows: Vec<_> = members.iter().map(describe).collect();
                 return out.table(&["id", "name", "learner", "peer_urls", "client_urls"], &rows);
             }
-            Self::Add { peer_url, learner: is_learner } => {
-                let new = Member { peer_ur_ls: vec![peer_url], is_learner, ..Member::default() };
+            Self::Add { peer_urls, learner: is_learner } => {
+                let new = Member { peer_ur_ls: peer_urls, is_learner, ..Member::default() };
                 return add(client, out, new).await;
             }
             Self::Replace { member, peer_url, yes } => {

@@ -96,10 +96,11 @@ async fn a_waiting_replacement_names_the_step_that_is_left() {
     let [asked, _other, mut lost] = start_as_etcd(dir.path()).await;
     let sh = Shell(asked.endpoint().url().to_owned());
     let url = format!("http://127.0.0.1:{}", free_port());
-    sh.until(&format!("$M member add {url} --learner")).await;
+    let urls = format!("{url},{}", url.replace("127.0.0.1", "localhost"));
+    sh.until(&format!("$M member add {urls} --learner")).await;
     lost.kill();
     let mut replace = sh.start(&format!("exec $M member replace {url} 2>&1"));
-    replace.read_until(&format!("the voters allow `metastore member add {url} --learner`"));
+    replace.read_until(&format!("the voters allow `metastore member add {urls} --learner`"));
     lost.start().expect("a start");
     replace.ends(0);
 }
