@@ -10,6 +10,7 @@ use crate::{
     error::{Error, Result},
     members::{self, id_text},
     output::Output,
+    status,
 };
 
 /// Stands for the URL of a member that advertises none.
@@ -56,7 +57,10 @@ pub async fn of_members(client: &mut Client, out: &mut Output) -> Result<()> {
             checks = check_members(client, &current).await;
         }
     }
-    report(checks, out)
+    // A wiped founder lists only itself, and is healthy by that list.
+    let foreign = status::foreign_endpoints(client).await.pop();
+    let reported = report(checks, out);
+    foreign.map_or(reported, Err)
 }
 
 async fn check_members(client: &Client, list: &MemberListResponse) -> Vec<Check> {

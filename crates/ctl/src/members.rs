@@ -283,8 +283,10 @@ fn start_command(new: &Member, members: &[Member]) -> String {
         name if name.is_empty() => format!("member-{:x}", member.id),
         name => name.clone(),
     };
+    // `--cluster` takes one URL for each member, and `--initial-cluster` needs all.
+    let max_urls = if is_small(new.id) { 1 } else { usize::MAX };
     let entries = members.iter().flat_map(|member| {
-        member.peer_ur_ls.iter().map(move |url| format!("{}={url}", name(member)))
+        member.peer_ur_ls.iter().take(max_urls).map(move |url| format!("{}={url}", name(member)))
     });
     let own = quoted(&name(new));
     let cluster = quoted(&entries.collect::<Vec<_>>().join(","));

@@ -98,16 +98,22 @@ pub async fn of_member(
 
 /// Returns whether a member runs. Also asks the cluster, because the member may advertise no URL
 /// that leads to it from this machine. Of other members, etcd names only the leader.
-pub async fn is_running(client: &mut Client, member: &Member) -> Result<bool> {
-    let cluster_id = cluster_id(of(client).await?.header);
+pub async fn is_running(client: &Client, member: &Member) -> Result<bool> {
+    // A late report must not pass for the missing one of an etcd, so this limit ends first.
+    let time_limit = client.timeout.max(PROBE);
+    let mut patient = client.fork();
+    patient.timeout = 2 * time_limit;
+    let cluster_id = cluster_id(of(&mut patient).await?.header);
     if of_member(client, member, cluster_id).await.is_some() {
         return Ok(true);
     }
     let id = id_text(member.id);
-    let answers_peers = |row: &Value| row["id"] == id && (is_up(row) || row["role"] == "older");
-    match reported(client, &[]).await {
-        Some(rows) => Ok(rows.iter().any(answers_peers)),
-        None => Ok(of(client).await?.leader == member.id),
+    let rows = timeout(time_limit, reported(&mut patient, &[])).await.map_err(|_| {
+        Error::failed(format!("cannot tell in time whether member {id} runs"), "raise --timeout")
+    })?;
+    match rows {
+        Some(rows) => Ok(rows.iter().any(|row| row["id"] == id && is_up(row))),
+        None => Ok(of(&mut patient).await?.leader == member.id),
     }
 }
 
@@ -126,7 +132,9 @@ async fn status(client: &mut Client, out: &mut Output) -> Result<()> {
     let printed = out.table(&columns, &rows).and_then(|()| out.flush());
     rows.iter().filter_map(absence).for_each(|absence| note(&absence));
     rows.iter().for_each(warn_of_expiry);
-    warn_of_other_clusters(client).await;
+    for Error { what, remedy, .. } in foreign_endpoints(client).await {
+        note(&format!("{what}; {remedy}"));
+    }
     if has_alarm {
         let remedy = "remove its cause, then run `metastore alarm disarm`";
         return Err(Error::failed("an alarm is raised", remedy));
@@ -158,24 +166,28 @@ async fn leader_serves(client: &Client, rows: &[Value]) -> bool {
     serves_within(&mut leader, PROBE).await
 }
 
-/// Names the endpoints that are not of the first one's cluster, because any command may fail over to them.
-async fn warn_of_other_clusters(client: &Client) {
+/// Returns an error for each endpoint that is not of the first one's cluster, because any command may
+/// fail over to it.
+pub async fn foreign_endpoints(client: &Client) -> Vec<Error> {
     let clients = client.each();
     if clients.len() == 1 {
-        return;
+        return Vec::new();
     }
     let identify = async |mut client: Client| {
         let header = timeout(OTHER_ENDPOINT_TIMEOUT, of(&mut client)).await.ok()?.ok()?.header?;
         (header.cluster_id != 0).then(|| (client.endpoint().to_string(), header.cluster_id))
     };
     let mut answers = join_all(clients.into_iter().map(identify)).await.into_iter().flatten();
-    let Some((first, first_id)) = answers.next() else { return };
-    for (other, _) in answers.filter(|(_, cluster_id)| *cluster_id != first_id) {
-        note(&format!(
-            "{first} and {other} belong to different clusters, and a write may go to either; \
-             correct --endpoints"
-        ));
-    }
+    let Some((first, first_id)) = answers.next() else { return Vec::new() };
+    let error = |(other, _)| {
+        Error::failed(
+            format!(
+                "{first} and {other} belong to different clusters, and a write may go to either"
+            ),
+            "correct --endpoints",
+        )
+    };
+    answers.filter(|(_, cluster_id)| *cluster_id != first_id).map(error).collect()
 }
 
 /// Returns the state of each member, from an endpoint with a leader if there is one. A member that is

@@ -182,7 +182,34 @@ async fn a_wiped_member_that_has_founded_another_cluster_counts_as_lost() {
     wiped.set("--cluster", format!("3={}", wiped.peer_url()));
     wiped.start().await;
     sh.fails("$M endpoint health --cluster", 1, "another cluster answers");
+    Shell::of(&cluster, &[3, 1]).fails("$M endpoint health --cluster", 1, "different clusters");
     assert_eq!(sh.json("$M member replace 3")["id"], "4");
+}
+
+#[tokio::test]
+async fn a_stranger_at_the_peer_port_does_not_pass_for_the_lost_member() {
+    let mut cluster = Cluster::start(3).await;
+    let sh = Shell::of(&cluster, &[1]);
+    sh.until("$M endpoint health --cluster").await;
+    cluster.node_mut(3).kill();
+    let peer_url = cluster.node(3).peer_url();
+    let (_, port) = peer_url.rsplit_once(':').expect("a port");
+    let mut stranger = Cluster::new(1);
+    stranger.node_mut(1).set("--port", port);
+    stranger.spawn_all();
+    Shell(peer_url).until("$M health").await;
+    assert_eq!(sh.json("$M member replace 3")["id"], "4");
+}
+
+#[tokio::test]
+async fn a_short_timeout_replaces_no_running_member() {
+    let closed_url = format!("http://127.0.0.1:{}", free_port());
+    let mut cluster = Cluster::start_with(5, &[("--advertise-client-url", &closed_url)]).await;
+    cluster.lead(1).await;
+    // The overview of the cluster waits a second for a frozen member.
+    cluster.node_mut(5).pause();
+    Shell::of(&cluster, &[1]).start("$M member replace 3 --timeout 900ms").ends(1);
+    assert!(cluster.http(1).members().await.iter().any(|(id, ..)| *id == 3));
 }
 
 #[tokio::test]
@@ -207,7 +234,8 @@ async fn an_alarm_fails_the_status_until_it_is_disarmed() {
 async fn a_learner_that_has_caught_up_is_promoted() {
     let cluster = Cluster::start(1).await;
     let sh = Shell::of(&cluster, &[1]);
-    let add = format!("$M member add http://127.0.0.1:{} --learner", free_port());
+    let add =
+        format!("$M member add http://127.0.0.1:{0},http://localhost:{0} --learner", free_port());
     let start = sh.ok(&add).trim().replacen("metastore", "$M", 1);
     let (dir, port) = (cluster.dir().display(), free_port());
     let _new = sh.start(&format!("cd '{dir}' && exec {start} --port {port} 2>new.log"));
