@@ -91,9 +91,9 @@ release: ## build the archive, the .deb and the image's root in target/dist (nee
 test: suites ## run all tests; those with third-party clients need `make clients` first
 	$(MAKE) --no-print-directory mutants
 
-suites: deps ## run all tests except the seeded bugs
+suites: deps ## run all tests except the seeded bugs (SKIP_TESTS="name ..." leaves some out)
 	METASTORE_TEST_CLIENTS="$(CLIENTS)" METASTORE_PREVIOUS="$(wildcard $(PREVIOUS_DIR)/metastore)" \
-		$(CARGO) test --workspace --no-fail-fast
+		$(CARGO) test --workspace --no-fail-fast -- $(addprefix --skip=,$(SKIP_TESTS))
 
 clients: ## install the third-party clients that tests use (etcdctl, Python, Node, Chromium)
 	@scripts/deps.sh clients

@@ -144,8 +144,14 @@ fn the_rules_hold_in_every_order_of_actions_for_other_shapes() {
 }
 
 #[test]
-fn with_healing_the_rules_hold_in_every_order_of_actions() {
-    explore_all(&healing::SHAPES, healing::healing);
+fn with_healing_the_rules_hold_in_every_order_on_three_machines() {
+    explore_all(&healing::SHAPES[..3], healing::healing);
+}
+
+/// Has a test of its own, because `.ci/run` leaves it out for its duration.
+#[test]
+fn with_healing_the_rules_hold_in_every_order_on_five_machines() {
+    explore_all(&healing::SHAPES[3..], healing::healing);
 }
 
 /// Explores each shape on a thread of its own. `make` returns the empty world of a shape.
