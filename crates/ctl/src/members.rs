@@ -82,7 +82,8 @@ impl Membership {
             }
             Self::Add { peer_urls, learner: is_learner } => {
                 let new = Member { peer_ur_ls: peer_urls, is_learner, ..Member::default() };
-                return add(client, out, new).await;
+                let follow = follow_option(client).await.unwrap_or_default();
+                return add(client, out, new, &follow).await;
             }
             Self::Replace { member, peer_url, yes } => {
                 return replace(client, out, &members, &member, peer_url, yes).await;
@@ -230,14 +231,15 @@ async fn add_replacement(
     let command = format!("metastore member add {}{role}", new.peer_ur_ls.join(","));
     let is_unhealthy = |error: &Error| error.says("unhealthy cluster");
     let deadline = Instant::now() + HEALTH_INTERVAL + client.timeout;
-    let mut added = add(client, out, new.clone()).await;
+    let follow = follow_option(client).await.unwrap_or_default();
+    let mut added = add(client, out, new.clone(), &follow).await;
     if added.as_ref().is_err_and(is_unhealthy) {
-        // Whoever interrupts the wait has to know what is left to do.
+        // The operator may interrupt the wait, and then needs the remaining step.
         note(&format!("removed member {removed_id}; waiting until the voters allow `{command}`"));
     }
     while added.as_ref().is_err_and(is_unhealthy) && Instant::now() < deadline {
         sleep(PAUSE).await;
-        added = add(client, out, new.clone()).await;
+        added = add(client, out, new.clone(), &follow).await;
     }
     added.map_err(|error| {
         let cause = &error.what;
@@ -252,14 +254,13 @@ async fn add_replacement(
     })
 }
 
-async fn add(client: &mut Client, out: &mut Output, mut new: Member) -> Result<()> {
-    let follow = follow_option(client).await.unwrap_or_default();
+async fn add(client: &mut Client, out: &mut Output, mut new: Member, follow: &str) -> Result<()> {
     let request =
         MemberAddRequest { peer_ur_ls: new.peer_ur_ls.clone(), is_learner: new.is_learner };
     let answer: MemberAddResponse = client.call(Mode::Write, "Cluster/MemberAdd", request).await?;
     new.id = answer.member.map_or(0, |member| member.id);
     let id = id_text(new.id);
-    let start = start_command(&new, &answer.members) + &follow;
+    let start = start_command(&new, &answer.members) + follow;
     if !out.is_json {
         note(&format!(
             "added member {id}; start it with an empty data directory, adding the other members' \
