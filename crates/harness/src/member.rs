@@ -13,14 +13,12 @@ use std::{
 };
 
 #[cfg(target_os = "linux")]
-use nix::{
-    sched::{CloneFlags, setns},
-    sys::wait::{Id, WaitPidFlag, WaitStatus, waitid},
-};
+use nix::sched::{CloneFlags, setns};
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
+use rustix::process::{self, WaitId, WaitIdOptions};
 
 use crate::{DEADLINE, Endpoint, POLL, clean_command, during, free_port, spawn};
 
@@ -29,6 +27,9 @@ const TAIL_LINES: usize = 60;
 
 /// HTTP timeout for a member: longer than any request timeout that is set here.
 const ANSWER_LIMIT: Duration = Duration::from_secs(20);
+
+/// Interval at which a pause is checked. It is short, because the wait blocks the caller's runtime.
+const PAUSE_POLL: Duration = Duration::from_micros(200);
 
 /// Address and ports of a member.
 #[derive(Debug, Clone)]
@@ -359,13 +360,21 @@ impl Member {
         }
     }
 
-    /// Pauses the process (SIGSTOP).
+    /// Pauses the process (SIGSTOP), and waits until all its threads have stopped. They go on answering
+    /// until the one that takes the signal has had a processor.
     ///
     /// # Errors
-    /// When the member is down.
+    /// When the member is down, or still runs after [`DEADLINE`].
     pub fn pause(&mut self) -> Result<()> {
         self.signal(Signal::SIGSTOP)?;
         self.paused = true;
+        let start = Instant::now();
+        while !self.has_exited_or(WaitIdOptions::STOPPED)? {
+            if start.elapsed() >= DEADLINE {
+                return Err(Error::other(format!("member {} does not pause", self.id)));
+            }
+            std::thread::sleep(PAUSE_POLL);
+        }
         Ok(())
     }
 
@@ -408,15 +417,17 @@ impl Member {
     ///
     /// # Errors
     /// When the system does not report the status.
-    #[cfg(target_os = "linux")]
     pub fn is_up(&self) -> Result<bool> {
-        let Some(pid) = self.pid().and_then(|pid| i32::try_from(pid).ok()) else {
-            return Ok(false);
-        };
-        let flags = WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT;
-        let status =
-            waitid(Id::Pid(Pid::from_raw(pid)), flags).map_err(during("look at a process"))?;
-        Ok(status == WaitStatus::StillAlive)
+        Ok(!self.has_exited_or(WaitIdOptions::empty())?)
+    }
+
+    /// Returns whether the process has exited or is in one of these states, without reaping it.
+    fn has_exited_or(&self, states: WaitIdOptions) -> Result<bool> {
+        let Some(child) = &self.child else { return Ok(true) };
+        let options =
+            states | WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
+        let status = process::waitid(WaitId::Pid(process::Pid::from_child(child)), options);
+        Ok(status.map_err(during("look at a process"))?.is_some())
     }
 
     /// Returns what the current or last run wrote to stderr.

@@ -169,7 +169,7 @@ impl Node {
         assert_eq!(code, Some(0), "exit code of node {} after {signal}", self.id);
     }
 
-    /// Pauses the process (SIGSTOP).
+    /// Pauses the process (SIGSTOP), and waits until all its threads have stopped.
     pub fn pause(&mut self) {
         must(self.member.pause());
     }
