@@ -35,6 +35,10 @@ impl Absence {
                 "it is in doubt",
                 "keep its data directory; its log, or `metastore status` at its own URL, says what to do",
             ),
+            CallError::Refused { status: 404, .. } => (
+                "another program answers at its peer URL, or an earlier version that is starting",
+                "check what listens there, or run `metastore member update` if it has moved",
+            ),
             CallError::Refused { .. } => (
                 "it is starting, has lost its data, or belongs to another cluster",
                 "read its log; if its data are gone, run `metastore member replace`",
@@ -80,6 +84,7 @@ mod tests {
             (late.clone(), 100, "messages arrive"),
             (late, 1_000, "frozen"),
             (refused(426), 0, "version"),
+            (refused(404), 0, "another program"),
             (refused(412), 0, "another cluster"),
         ] {
             let absence = Absence::explain(&error, Some(Duration::from_millis(silent_ms)));

@@ -157,10 +157,12 @@ impl Handle {
         answer: Result<MemberReport, CallError>,
         silent: Option<Duration>,
     ) -> MemberOverview {
+        let is_connected = running.directory.connected_for(member.id).is_some();
         let state = match answer {
             Ok(report) => MemberState::Up { lag: 0, report: Box::new(report) },
             Err(_) if member.incarnation == 0 => MemberState::Unstarted,
-            Err(CallError::Refused { status: 404, .. }) => MemberState::Older,
+            // Any program may answer 404, but only the member accepts the stream of messages.
+            Err(CallError::Refused { status: 404, .. }) if is_connected => MemberState::Older,
             Err(error) => {
                 let heard = *running.directory.traffic(member.id).last_heard.lock();
                 MemberState::Unreachable {

@@ -62,10 +62,14 @@ async fn any_member_answers_for_all_even_without_a_majority() {
     assert!(heard["silent_s"].as_u64().is_some_and(|seconds| seconds < 60), "{heard}");
     assert_eq!(json!([all["keys"], all["quota_bytes"]]), json!([1, null]));
 
-    // An earlier version answers 404 on the peer port.
+    // A stranger at the peer port answers 404, as an earlier version does.
     let address = cluster.node(3).peer_url().replace("http://", "");
     let listener = TcpListener::bind(address).await.expect("the port of the dead member");
     tokio::spawn(async { axum::serve(listener, Router::new()).await });
-    let all = overview(port, &["up", "unreachable", "older", "unstarted"]).await;
-    assert_eq!(all["majority"], true);
+    let all = eventually("the stranger is named", async || {
+        let all = port.get("/-/cluster").await.is(200).json();
+        all["members"][2]["cause"].to_string().contains("another program").then_some(all)
+    })
+    .await;
+    assert_eq!(all["majority"], false);
 }
