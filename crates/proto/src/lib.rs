@@ -3,21 +3,21 @@
 
 #![allow(missing_docs, clippy::all, clippy::pedantic, clippy::unwrap_used)]
 
-#[warn(missing_docs, clippy::all)]
+#[warn(missing_docs, clippy::all, clippy::unwrap_used)]
 mod archive;
-#[warn(missing_docs, clippy::all)]
+#[warn(missing_docs, clippy::all, clippy::unwrap_used)]
 mod keys;
-#[warn(missing_docs, clippy::all)]
+#[warn(missing_docs, clippy::all, clippy::unwrap_used)]
 mod members;
-#[warn(missing_docs, clippy::all)]
+#[warn(missing_docs, clippy::all, clippy::unwrap_used)]
 mod prefix;
-#[warn(missing_docs, clippy::all)]
+#[warn(missing_docs, clippy::all, clippy::unwrap_used)]
 mod replication;
-#[warn(missing_docs, clippy::all)]
+#[warn(missing_docs, clippy::all, clippy::unwrap_used)]
 mod stamps;
-#[warn(missing_docs, clippy::all)]
+#[warn(missing_docs, clippy::all, clippy::unwrap_used)]
 pub mod txn_json;
-#[warn(missing_docs, clippy::all)]
+#[warn(missing_docs, clippy::all, clippy::unwrap_used)]
 pub mod urls;
 
 pub use keys::{End, KeyRange};
@@ -33,6 +33,9 @@ pub const PASSWORD_METADATA: &str = "x-metastore-password";
 /// Name of the gRPC metadata with which a client says that it fails over by itself: it repeats a call
 /// that was refused as not ready, and resumes a watch that broke off.
 pub const FAILOVER_METADATA: &str = "x-metastore-failover";
+
+/// Time for which a peer must have been connected before `--strict-reconfig-check` counts it as healthy.
+pub const HEALTH_INTERVAL: std::time::Duration = std::time::Duration::from_secs(5);
 
 pub mod metastore {
     pub mod v1 {

@@ -22,6 +22,13 @@ impl Replication {
         revision == 1 && !has_users && self.promotions == 0 && self.following.is_none()
     }
 
+    /// Returns the end of the line of shell that starts a new member, which is empty except on a standby.
+    /// Nothing is copied while a member without `--follow` leads.
+    pub fn follow_option(&self) -> String {
+        let urls = self.following.as_ref().and_then(|it| shlex::try_quote(&it.urls).ok());
+        urls.map(|urls| format!(" --follow {urls}")).unwrap_or_default()
+    }
+
     /// Returns the step of the planned promotion.
     pub fn step(&self) -> Step {
         let promotion = self.following.as_ref().and_then(|following| following.promotion.as_ref());

@@ -102,7 +102,10 @@ pub(super) async fn add(api: &Api, head: &Parts, body: Body) -> Result<Response,
     let body = api.bodies.read(head, body, MAX_BODY_BYTES).await?;
     let new: NewMember = from_json(&body.bytes, "{\"id\":4,\"peer_url\":\"http://host:port\"}")?;
     let member = submit_new(api, new).await?;
-    let start = start_command(member.id, &with(&api.handle.members(), &member));
+    // The member is added, so a node that has begun to stop must not answer with a refusal.
+    let replication = api.handle.standby_status().unwrap_or_default().replication;
+    let follow = replication.unwrap_or_default().follow_option();
+    let start = start_command(member.id, &with(&api.handle.members(), &member)) + &follow;
     Ok(json(StatusCode::CREATED, &AddedMember { member: MemberView::from(&member), start }))
 }
 

@@ -359,8 +359,10 @@ impl Parts {
             for member in members.members.iter().filter(|member| member.incarnation == 0) {
                 // A member that has added itself needs no command.
                 if told.insert(member.id) && !ASSIGNED_IDS.contains(&member.id) {
-                    let (id, url) = (member.id, &member.peer_url);
-                    let command = start_command(id, &members);
+                    let id = member.id;
+                    let url = &member.peer_url;
+                    let command = start_command(id, &members)
+                        + &running.replication.get().record.follow_option();
                     slog::info!(
                         self.logger,
                         "member {id} at {url} was added; start it with: {command}"

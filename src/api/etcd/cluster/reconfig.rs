@@ -5,10 +5,7 @@
 
 use std::time::Duration;
 
-use crate::{api::etcd::status::Error, node::Handle};
-
-/// Time for which a peer must have been connected to count as healthy.
-const HEALTH_INTERVAL: Duration = Duration::from_secs(5);
+use crate::{api::etcd::status::Error, node::Handle, proto::HEALTH_INTERVAL};
 
 /// Voter as this member sees it.
 struct Voter {
