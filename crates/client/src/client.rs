@@ -215,25 +215,33 @@ impl Client {
         Box::pin(self.retry(mode, send)).await
     }
 
-    /// Gets a page of metastore's HTTP API from the member that is being asked. Returns `None`
-    /// after any failure, because every caller can fall back to gRPC.
-    pub async fn page(&mut self, path: &str) -> Option<http::Response<Body>> {
+    /// Gets a page of metastore's HTTP API from the member that is being asked. Returns `None` if the
+    /// endpoint answers that it has no such page.
+    pub async fn page(&mut self, path: &str) -> Result<Option<http::Response<Body>>> {
         let mut request = http::Request::get(path);
         if let Password::Sent(password) = &self.password {
             request = request.header("authorization", password);
         } else if let Some((_, token)) = self.pass.header() {
-            request = request.header("authorization", format!("Bearer {}", token.to_str().ok()?));
+            request = request.header("authorization", [b"Bearer ", token.as_bytes()].concat());
         }
+        let request = request.body(Body::empty()).map_err(|it| Error::refused(&it.to_string()))?;
         // etcd may close the connection on such a request, so only a success keeps it.
-        let channel = timeout(self.timeout, self.connect()).await.ok()?.ok()?;
+        let channel = timeout(self.timeout, self.connect()).await.map_err(|_| self.late())??;
         self.disconnect();
-        let asking = channel.clone().oneshot(request.body(Body::empty()).ok()?);
-        let answer = self.unless_silent(timeout(self.timeout, asking)).await?.ok()?.ok()?;
-        let is_json = answer.headers().get("content-type")?.to_str().ok()?.contains("json");
-        (is_json && answer.status().is_success()).then(|| {
+        let late = self.late();
+        let asking = timeout(self.timeout, channel.clone().oneshot(request));
+        let Some(Ok(answer)) = self.unless_silent(asking).await else { return Err(late) };
+        let answer = answer.map_err(|cause| Status::from_error(cause.into()))?;
+        let status = answer.status();
+        if matches!(status.as_u16(), 401 | 408 | 429 | 500..) {
+            return Err(Error::refused(&format!("{} answers {status}", self.endpoint())));
+        }
+        let content_type = answer.headers().get("content-type").and_then(|it| it.to_str().ok());
+        let is_json = content_type.is_some_and(|it| it.contains("json"));
+        Ok((is_json && status.is_success()).then(|| {
             self.channel = Some(channel);
             answer
-        })
+        }))
     }
 
     async fn retry<A>(

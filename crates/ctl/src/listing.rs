@@ -66,7 +66,8 @@ async fn list(
         if has_folders { "&delimiter=/" } else { "" },
         if scan.view.stale { "&consistency=stale" } else { "" },
     );
-    let page = client.page(&path).await;
+    // The scan below takes over after any failure.
+    let page = client.page(&path).await.unwrap_or_default();
     if let Some(mut page) = page.filter(|page| page.headers().contains_key("x-metastore-revision"))
     {
         let span = Span::prefix(prefix);

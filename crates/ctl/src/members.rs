@@ -1,25 +1,20 @@
 //! `member` and `leader`.
 
-use metastore_proto::{
-    etcdserverpb::{
-        Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
-        MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest, MoveLeaderRequest,
-        ResponseHeader,
-    },
-    urls,
+mod replace;
+
+use metastore_proto::etcdserverpb::{
+    Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
+    MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest, MoveLeaderRequest,
+    ResponseHeader,
 };
 use serde_json::{Value, json};
-use tokio::time::{Duration, Instant, sleep};
 
 use crate::{
-    client::{Client, Mode, PAUSE},
+    client::{Client, Mode},
     error::{Error, Result},
     output::{Output, confirm, is_interactive, note},
     standby, status,
 };
-
-/// Time for which voters must have been connected before `--strict-reconfig-check` allows an addition.
-const HEALTH_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, clap::Subcommand)]
 pub enum Membership {
@@ -74,6 +69,12 @@ pub enum Membership {
 impl Membership {
     pub(crate) async fn run(self, client: &mut Client, out: &mut Output) -> Result<()> {
         let mode = if matches!(self, Self::List) { Mode::Local } else { Mode::Read };
+        // Small ids recur in every cluster, so a change could hit a member of the wrong one.
+        if mode == Mode::Read
+            && let Some(error) = status::foreign_endpoints(client).await.pop()
+        {
+            return Err(error);
+        }
         let members = list(client, mode).await?;
         let (done, id) = match self {
             Self::List => {
@@ -82,11 +83,12 @@ impl Membership {
             }
             Self::Add { peer_urls, learner: is_learner } => {
                 let new = Member { peer_ur_ls: peer_urls, is_learner, ..Member::default() };
-                let follow = follow_option(client).await.unwrap_or_default();
+                let follow =
+                    standby::replication(client).await?.unwrap_or_default().follow_option();
                 return add(client, out, new, &follow).await;
             }
             Self::Replace { member, peer_url, yes } => {
-                return replace(client, out, &members, &member, peer_url, yes).await;
+                return replace::run(client, out, &members, &member, peer_url, yes).await;
             }
             Self::Remove { member, yes } => {
                 let member = find(&members, &member)?;
@@ -109,12 +111,18 @@ impl Membership {
     }
 }
 
-/// Normalizes a peer URL as the server does, so that `replace` refuses a wrong one before the removal.
+/// Checks the form of a peer URL. The server judges its host.
 fn peer_url(text: &str) -> Result<String, String> {
-    let wrong = |reason: &str| format!("{reason}; write http://host:port or https://host:port");
-    let url = urls::normalize(text.trim().trim_end_matches('/')).map_err(|it| wrong(&it))?;
-    let (_, port) = urls::split_url(&url);
-    port.map(|_| url).ok_or_else(|| wrong("it has no port"))
+    let url = text.trim().trim_end_matches('/').to_ascii_lowercase();
+    let is_valid = url.parse().is_ok_and(|uri: http::Uri| {
+        let is_bare = uri.path() == "/" && !url.contains(['?', '#', '@', ',']);
+        is_bare && matches!((uri.scheme_str(), uri.port_u16()), (Some("http" | "https"), Some(1..)))
+    });
+    if is_valid {
+        Ok(url)
+    } else {
+        Err("write one URL, as http://host:port or https://host:port".into())
+    }
 }
 
 /// Returns whether an id is one of metastore's small numbers, and not one of etcd's hashes.
@@ -194,66 +202,6 @@ async fn remove(client: &mut Client, member: &Member, yes: bool) -> Result<()> {
     client.call(Mode::Write, "Cluster/MemberRemove", MemberRemoveRequest { id: member.id }).await
 }
 
-async fn replace(
-    client: &mut Client,
-    out: &mut Output,
-    members: &[Member],
-    typed: &str,
-    peer_url: Option<String>,
-    yes: bool,
-) -> Result<()> {
-    let old = find(members, typed)?;
-    let id = id_text(old.id);
-    let mut new = old.clone();
-    if status::is_running(client, old).await? {
-        return Err(Error::failed(format!("member {id} is running"), "check the id, or stop it"));
-    }
-    if let Some(url) = peer_url.filter(|url| !old.peer_ur_ls.contains(url)) {
-        if members.iter().any(|other| other.peer_ur_ls.contains(&url)) {
-            return Err(Error::failed(format!("another member has {url}"), "name a free peer URL"));
-        }
-        new.peer_ur_ls = vec![url];
-        new.client_ur_ls.clear();
-    }
-    remove(client, old, yes).await?;
-    add_replacement(client, out, &id, &new).await
-}
-
-/// Adds a member in place of a removed one. Waits for voters that have connected too recently to count
-/// as healthy.
-async fn add_replacement(
-    client: &mut Client,
-    out: &mut Output,
-    removed_id: &str,
-    new: &Member,
-) -> Result<()> {
-    let role = if new.is_learner { " --learner" } else { "" };
-    let command = format!("metastore member add {}{role}", new.peer_ur_ls.join(","));
-    let is_unhealthy = |error: &Error| error.says("unhealthy cluster");
-    let deadline = Instant::now() + HEALTH_INTERVAL + client.timeout;
-    let follow = follow_option(client).await.unwrap_or_default();
-    let mut added = add(client, out, new.clone(), &follow).await;
-    if added.as_ref().is_err_and(is_unhealthy) {
-        // The operator may interrupt the wait, and then needs the remaining step.
-        note(&format!("removed member {removed_id}; waiting until the voters allow `{command}`"));
-    }
-    while added.as_ref().is_err_and(is_unhealthy) && Instant::now() < deadline {
-        sleep(PAUSE).await;
-        added = add(client, out, new.clone(), &follow).await;
-    }
-    added.map_err(|error| {
-        let cause = &error.what;
-        let what =
-            format!("member {removed_id} is removed, but adding the new one failed: {cause}");
-        let first = if is_unhealthy(&error) {
-            "start or remove the voters that are down, then "
-        } else {
-            ""
-        };
-        Error::new(error.exit, what, format!("{first}run `{command}`"))
-    })
-}
-
 async fn add(client: &mut Client, out: &mut Output, mut new: Member, follow: &str) -> Result<()> {
     let request =
         MemberAddRequest { peer_ur_ls: new.peer_ur_ls.clone(), is_learner: new.is_learner };
@@ -268,12 +216,6 @@ async fn add(client: &mut Client, out: &mut Output, mut new: Member, follow: &st
         ));
     }
     out.report(&start, &json!({"id": id, "peer_urls": new.peer_ur_ls, "start": start}))
-}
-
-/// Returns the option that a new member of a standby needs: nothing is copied while one without it leads.
-async fn follow_option(client: &mut Client) -> Option<String> {
-    let following = standby::ask(client, Mode::Local).await.ok()?.replication?.following?;
-    Some(format!(" --follow {}", shlex::try_quote(&following.urls).ok()?))
 }
 
 /// Returns the line of shell that starts a new member, in the kind of options that its cluster has.

@@ -1,6 +1,6 @@
 //! `freeze`, `unfreeze` and `follow status`.
 
-use metastore_proto::{Lag, SetRole, StandbyQuery, StandbyStatus, set_role::Request};
+use metastore_proto::{Lag, Replication, SetRole, StandbyQuery, StandbyStatus, set_role::Request};
 
 use crate::{
     client::{Client, Mode},
@@ -13,6 +13,15 @@ pub async fn ask(client: &mut Client, mode: Mode) -> Result<StandbyStatus> {
     let method = if mode == Mode::Local { "Status" } else { "Describe" };
     let method = format!("metastore.v1.Standby/{method}");
     client.call(mode, &method, StandbyQuery {}).await.map_err(explain)
+}
+
+/// Returns the replication record, or `None` for an etcd or a metastore of an earlier version.
+pub async fn replication(client: &mut Client) -> Result<Option<Replication>> {
+    match client.call(Mode::Local, "metastore.v1.Standby/Status", StandbyQuery {}).await {
+        Ok(StandbyStatus { replication, .. }) => Ok(replication),
+        Err(error) if error.is_unsupported() => Ok(None),
+        Err(error) => Err(error),
+    }
 }
 
 /// Changes the role of the cluster, and returns the status after that.

@@ -96,27 +96,6 @@ pub async fn of_member(
     probes.filter_map(std::future::ready).next().await
 }
 
-/// Returns whether a member runs. Also asks the cluster, because the member may advertise no URL
-/// that leads to it from this machine. Of other members, etcd names only the leader.
-pub async fn is_running(client: &Client, member: &Member) -> Result<bool> {
-    // A late report must not pass for the missing one of an etcd, so this limit ends first.
-    let time_limit = client.timeout.max(PROBE);
-    let mut patient = client.fork();
-    patient.timeout = 2 * time_limit;
-    let cluster_id = cluster_id(of(&mut patient).await?.header);
-    if of_member(client, member, cluster_id).await.is_some() {
-        return Ok(true);
-    }
-    let id = id_text(member.id);
-    let rows = timeout(time_limit, reported(&mut patient, &[])).await.map_err(|_| {
-        Error::failed(format!("cannot tell in time whether member {id} runs"), "raise --timeout")
-    })?;
-    match rows {
-        Some(rows) => Ok(rows.iter().any(|row| row["id"] == id && is_up(row))),
-        None => Ok(of(&mut patient).await?.leader == member.id),
-    }
-}
-
 async fn status(client: &mut Client, out: &mut Output) -> Result<()> {
     let mut rows = rows(client).await?;
     let is_led = rows.iter().any(|row| row["role"] == "leader" && row["doubt"].is_null());
@@ -231,7 +210,7 @@ async fn rows_at_endpoint(client: &mut Client) -> Result<Vec<Value>> {
         }
         listed => listed?,
     };
-    match reported(client, &members).await {
+    match reported(client, &members).await.unwrap_or_default() {
         Some(rows) => Ok(rows),
         None => collected(client, &members).await,
     }
@@ -239,15 +218,16 @@ async fn rows_at_endpoint(client: &mut Client) -> Result<Vec<Value>> {
 
 /// Returns why the asked member waits. One that belongs to no cluster yet says so only over HTTP.
 async fn waiting(client: &mut Client) -> Option<Error> {
-    let status = timeout(CAUSE_TIMEOUT, json_page(client, "/-/status")).await.ok()??;
+    let status = timeout(CAUSE_TIMEOUT, json_page(client, "/-/status")).await.ok()?.ok()??;
     let what = format!("{} has no leader", client.endpoint());
     Some(Error::failed(what, status["doubt"].as_str()?))
 }
 
-async fn json_page(client: &mut Client, path: &str) -> Option<Value> {
-    let body = client.page(path).await?.into_body().collect();
-    let body = timeout(client.timeout, body).await.ok()?.ok()?.to_bytes();
-    serde_json::from_slice(&body).ok()
+async fn json_page(client: &mut Client, path: &str) -> Result<Option<Value>> {
+    let Some(page) = client.page(path).await? else { return Ok(None) };
+    let body = timeout(client.timeout, page.into_body().collect()).await;
+    let body = body.map_err(|_| client.late())??.to_bytes();
+    serde_json::from_slice(&body).map_err(|cause| Error::refused(&format!("{path}: {cause}")))
 }
 
 pub fn is_up(row: &Value) -> bool {
@@ -274,8 +254,8 @@ pub fn absence(row: &Value) -> Option<String> {
 }
 
 /// Returns the rows from `GET /-/cluster`, which etcd lacks.
-async fn reported(client: &mut Client, members: &[Member]) -> Option<Vec<Value>> {
-    let cluster = json_page(client, "/-/cluster").await?;
+pub async fn reported(client: &mut Client, members: &[Member]) -> Result<Option<Vec<Value>>> {
+    let Some(cluster) = json_page(client, "/-/cluster").await? else { return Ok(None) };
     let row = |member: &Value| {
         let id = member["id"].as_u64().or_else(|| member["id"].as_str()?.parse().ok())?;
         let name = members.iter().find(|known| known.id == id).map(|known| &known.name);
@@ -298,7 +278,7 @@ async fn reported(client: &mut Client, members: &[Member]) -> Option<Vec<Value>>
         }
         Some(row)
     };
-    cluster["members"].as_array()?.iter().map(row).collect()
+    Ok(cluster["members"].as_array().and_then(|members| members.iter().map(row).collect()))
 }
 
 /// Returns the rows by asking each member over gRPC.

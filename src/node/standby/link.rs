@@ -145,7 +145,7 @@ fn failed(client: &Client, error: &Error) -> Trouble {
 /// question, so the client must have one of its own.
 async fn is_metastore(mut client: Client) -> bool {
     let connected = client.call::<_, ()>(Mode::Local, "Maintenance/Status", StatusRequest {}).await;
-    connected.is_ok() && client.page("/-/status").await.is_some()
+    connected.is_ok() && client.page("/-/status").await.is_ok_and(|page| page.is_some())
 }
 
 impl Link for SourceLink {

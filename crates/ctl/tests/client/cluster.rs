@@ -1,10 +1,14 @@
 //! The commands for members, alarms and users.
 
-use std::path::Path;
+use std::{io, path::Path};
 
 use metastore_harness::{
     Member, Place, built_binary,
     testing::{Cluster, free_port},
+};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::{TcpListener, TcpStream},
 };
 
 use crate::Shell;
@@ -65,8 +69,12 @@ async fn the_printed_command_replaces_a_member() {
     sh.fails("$M member replace 3", 1, "is running");
     cluster.node_mut(3).kill();
     assert!(sh.ok("$M status").contains("unreachable"));
-    for mistyped in ["http://127.0.0.256:2380", "http://:2380", "http://host"] {
-        sh.start(&format!("$M member replace 3 {mistyped}")).ends(2);
+    for (mistyped, code) in
+        [("http://127.0.0.256:2380", 1), ("http://:2380", 1), ("http://host", 2)]
+    {
+        for command in ["replace 3", "update 3", "add"] {
+            sh.start(&format!("$M member {command} {mistyped}")).ends(code);
+        }
     }
     let taken = cluster.node(2).peer_url().replace(".1:", ".1:0");
     sh.fails(&format!("$M member replace 3 {taken}"), 1, "another member has");
@@ -103,6 +111,11 @@ async fn a_waiting_replacement_names_the_step_that_is_left() {
     replace.read_until(&format!("the voters allow `metastore member add {urls} --learner`"));
     lost.start().expect("a start");
     replace.ends(0);
+
+    lost.kill();
+    let remedy = format!("voters that are down, then run `metastore member add {urls} --learner`");
+    sh.until("$M health").await;
+    sh.fails(&format!("$M member replace {url} --timeout 10s"), 5, &remedy);
 }
 
 #[tokio::test]
@@ -118,6 +131,13 @@ async fn a_standby_copies_under_a_leader_that_the_printed_command_has_started() 
     sh.until("$M leader 2").await;
     source.http(1).put("key", "new").await;
     sh.until("$M get key --stale").await;
+
+    let follow = format!(" --follow {}", source.http(1).url());
+    let url = format!("http://127.0.0.1:{}", free_port());
+    let body = format!(r#"{{"id":3,"peer_url":"{url}"}}"#);
+    let added = sh.ok(&format!("curl -s --retry 9 $METASTORE_ENDPOINTS/-/members -d '{body}'"));
+    assert!(added.contains(&follow), "{added}");
+    standby.node(1).wait_log(&format!("3={url}{follow}")).await;
 }
 
 #[tokio::test]
@@ -182,7 +202,12 @@ async fn a_wiped_member_that_has_founded_another_cluster_counts_as_lost() {
     wiped.set("--cluster", format!("3={}", wiped.peer_url()));
     wiped.start().await;
     sh.fails("$M endpoint health --cluster", 1, "another cluster answers");
-    Shell::of(&cluster, &[3, 1]).fails("$M endpoint health --cluster", 1, "different clusters");
+    // An endpoint that a busy machine delays is not compared, so these commands change nothing.
+    for command in ["endpoint health --cluster", "member remove 9", "member replace 9"] {
+        let refused =
+            format!("! out=$($M {command} 2>&1) && echo $out | grep 'different clusters'");
+        Shell::of(&cluster, &[3, 1]).until(&refused).await;
+    }
     assert_eq!(sh.json("$M member replace 3")["id"], "4");
 }
 
@@ -210,6 +235,50 @@ async fn a_short_timeout_replaces_no_running_member() {
     cluster.node_mut(5).pause();
     Shell::of(&cluster, &[1]).start("$M member replace 3 --timeout 900ms").ends(1);
     assert!(cluster.http(1).members().await.iter().any(|(id, ..)| *id == 3));
+}
+
+/// Relays a connection of a peer, up to its request for a report. That one gets this answer.
+async fn hide_report(mut peer: TcpStream, port: u16, answer: &str) -> io::Result<()> {
+    let mut member = TcpStream::connect(("127.0.0.1", port)).await?;
+    let (mut requests, mut back) = peer.split();
+    let (mut answers, mut forth) = member.split();
+    let forwarding = async {
+        let mut buffer = vec![0; 4096];
+        loop {
+            match requests.read(&mut buffer).await? {
+                0 => return io::Result::Ok(""),
+                _ if buffer.starts_with(b"GET /raft/report") => return Ok(answer),
+                count => forth.write_all(&buffer[..count]).await?,
+            }
+        }
+    };
+    tokio::select! {
+        last = forwarding => back.write_all(last?.as_bytes()).await,
+        end = tokio::io::copy(&mut answers, &mut back) => end.map(drop),
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_running_member_without_a_report_is_not_replaced() {
+    let not_found = "HTTP/1.1 404 Not Found\r\nconnection: close\r\n\r\n";
+    for (answer, state) in [("", "unreachable"), (not_found, "older")] {
+        let mut cluster = Cluster::new(3);
+        let hidden = cluster.node_mut(3);
+        let port = free_port();
+        hidden.set("--peer-host", format!("127.0.0.1:{port}"));
+        hidden.set("--advertise-client-url", format!("http://127.0.0.1:{}", free_port()));
+        let relay = TcpListener::bind(hidden.peer_url().replace("http://", "")).await.unwrap();
+        tokio::spawn(async move {
+            while let Ok((peer, _)) = relay.accept().await {
+                tokio::spawn(hide_report(peer, port, answer));
+            }
+        });
+        cluster.start_all().await;
+        cluster.lead(1).await;
+        let sh = Shell::of(&cluster, &[1]);
+        sh.until(&format!("$M status | grep '^3 .* {state}'")).await;
+        sh.fails("$M member replace 3", 1, "is running");
+    }
 }
 
 #[tokio::test]

@@ -66,6 +66,17 @@ async fn a_lock_is_taken_once_whichever_answer_is_lost() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn no_running_member_is_replaced_whichever_answer_is_lost() {
+    let closed_url = format!("http://127.0.0.1:{}", free_port());
+    let cluster = Cluster::start_with(3, &[("--advertise-client-url", &closed_url)]).await;
+    cluster.lead(1).await;
+    for passed in 0..4 {
+        losing_shell(&cluster, passed, Duration::ZERO).await.start("$M member replace 3").ends(1);
+        assert!(cluster.http(1).members().await.iter().any(|(id, ..)| *id == 3));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_lock_is_taken_although_its_grant_takes_longer_than_its_lease() {
     let cluster = Cluster::start(1).await;
     // The grant is the second request.
