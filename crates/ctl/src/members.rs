@@ -68,14 +68,10 @@ pub enum Membership {
 
 impl Membership {
     pub(crate) async fn run(self, client: &mut Client, out: &mut Output) -> Result<()> {
-        let mode = if matches!(self, Self::List) { Mode::Local } else { Mode::Read };
-        // Small ids recur in every cluster, so a change could hit a member of the wrong one.
-        if mode == Mode::Read
-            && let Some(error) = status::foreign_endpoints(client).await.pop()
-        {
-            return Err(error);
-        }
-        let members = list(client, mode).await?;
+        let members = match self {
+            Self::List => list(client, Mode::Local).await?,
+            _ => list_for_change(client).await?,
+        };
         let (done, id) = match self {
             Self::List => {
                 let rows: Vec<_> = members.iter().map(describe).collect();
@@ -92,7 +88,8 @@ impl Membership {
             }
             Self::Remove { member, yes } => {
                 let member = find(&members, &member)?;
-                remove(client, member, yes).await?;
+                confirm_removal(client, member, yes)?;
+                remove(client, member).await?;
                 ("removed", member.id)
             }
             Self::Promote { member } => {
@@ -156,6 +153,15 @@ pub async fn list(client: &mut Client, mode: Mode) -> Result<Vec<Member>> {
     Ok(list_with_header(client, mode).await?.members)
 }
 
+/// Returns the current members. Fails for endpoints of different clusters: ids and names recur, so a
+/// change could hit a member of the wrong one.
+async fn list_for_change(client: &mut Client) -> Result<Vec<Member>> {
+    match status::foreign_endpoints(client).await.pop() {
+        Some(error) => Err(error),
+        None => list(client, Mode::Read).await,
+    }
+}
+
 pub async fn list_with_header(client: &mut Client, mode: Mode) -> Result<MemberListResponse> {
     let request = MemberListRequest { linearizable: mode != Mode::Local };
     client.call(mode, "Cluster/MemberList", request).await
@@ -191,14 +197,21 @@ fn host_label(url: &str) -> Option<&str> {
     label.starts_with(|first: char| first.is_ascii_alphabetic()).then_some(label)
 }
 
-async fn remove(client: &mut Client, member: &Member, yes: bool) -> Result<()> {
-    if !yes && is_interactive() {
-        let urls = member.peer_ur_ls.join(",");
-        let id = id_text(member.id);
-        let cluster = client.endpoint();
-        confirm(&format!("Remove member {id} at {urls} from the cluster at {cluster} for good?"))?;
-        client.disconnect();
+/// Asks on a terminal whether to remove a member, and fails on a no. Returns whether it has asked.
+fn confirm_removal(client: &Client, member: &Member, yes: bool) -> Result<bool> {
+    if yes || !is_interactive() {
+        return Ok(false);
     }
+    let urls = member.peer_ur_ls.join(",");
+    let id = id_text(member.id);
+    let cluster = client.endpoint();
+    confirm(&format!("Remove member {id} at {urls} from the cluster at {cluster} for good?"))?;
+    Ok(true)
+}
+
+async fn remove(client: &mut Client, member: &Member) -> Result<()> {
+    // The asked member may have gone during the checks and the question.
+    client.disconnect();
     client.call(Mode::Write, "Cluster/MemberRemove", MemberRemoveRequest { id: member.id }).await
 }
 
@@ -254,7 +267,10 @@ pub struct Leader {
 
 impl Leader {
     pub(crate) async fn run(self, client: &mut Client, out: &mut Output) -> Result<()> {
-        let members = list(client, Mode::Read).await?;
+        let members = match self.member {
+            None => list(client, Mode::Read).await?,
+            Some(_) => list_for_change(client).await?,
+        };
         let status = status::of(client).await?;
         let leader = members.iter().find(|member| member.id == status.leader);
         let leader = leader.ok_or_else(|| Error::refused("no leader"))?;

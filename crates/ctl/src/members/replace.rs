@@ -4,9 +4,9 @@ use metastore_proto::{HEALTH_INTERVAL, etcdserverpb::Member, urls};
 use serde_json::Value;
 use tokio::time::{Duration, Instant, sleep};
 
-use super::{add, cluster_id, find, id_text, remove};
+use super::{add, cluster_id, confirm_removal, find, id_text, is_small, list_with_header, remove};
 use crate::{
-    client::{Client, PAUSE},
+    client::{Client, Mode, PAUSE},
     error::{Error, Result},
     output::{Output, note},
     standby, status,
@@ -37,18 +37,29 @@ pub(super) async fn run(
         new.client_ur_ls.clear();
     }
     let replication = standby::replication(client).await?;
-    let is_running = is_running(client, old, replication.is_none()).await.map_err(|error| {
-        let what = format!("cannot tell whether member {id} runs: {}", error.what);
-        Error::failed(
-            what,
-            "try again, or use `metastore member remove` and `metastore member add`",
-        )
-    })?;
-    if is_running {
-        return Err(Error::failed(format!("member {id} is running"), "check the id, or stop it"));
+    let may_be_etcd = replication.is_none() && !is_small(old.id);
+    check_stopped(client, old, may_be_etcd).await?;
+    if confirm_removal(client, old, yes)? {
+        // The member may have returned while the question waited.
+        check_stopped(client, old, may_be_etcd).await?;
     }
-    remove(client, old, yes).await?;
+    remove(client, old).await?;
     add_replacement(client, out, &id, &new, &replication.unwrap_or_default().follow_option()).await
+}
+
+/// Fails if a member runs, or if that is unknown.
+async fn check_stopped(client: &Client, member: &Member, may_be_etcd: bool) -> Result<()> {
+    let id = id_text(member.id);
+    match is_running(client, member, may_be_etcd).await {
+        Ok(false) => Ok(()),
+        Ok(true) => {
+            Err(Error::failed(format!("member {id} is running"), "check the id, or stop it"))
+        }
+        Err(error) => Err(Error::failed(
+            format!("cannot tell whether member {id} runs: {}", error.what),
+            "try again, or use `metastore member remove` and `metastore member add`",
+        )),
+    }
 }
 
 /// Returns whether a member runs. Also asks the cluster, because the member may advertise no URL
@@ -57,13 +68,14 @@ async fn is_running(client: &Client, member: &Member, may_be_etcd: bool) -> Resu
     // The overview of the cluster waits for frozen members.
     let mut client = client.fork();
     client.timeout = client.timeout.max(status::PROBE);
-    let cluster_id = cluster_id(status::of(&mut client).await?.header);
-    if status::of_member(&client, member, cluster_id).await.is_some() {
-        return Ok(true);
-    }
     let id = id_text(member.id);
     let mut has_waited = false;
     loop {
+        // The read finds an endpoint with a leader. One that is cut off takes all others for dead.
+        let header = list_with_header(&mut client, Mode::Read).await?.header;
+        if status::of_member(&client, member, cluster_id(header)).await.is_some() {
+            return Ok(true);
+        }
         let rows = match status::reported(&mut client, &[]).await {
             // etcd may close the connection in place of an answer, which a proxy reports as 502.
             Err(error) if may_be_etcd && !error.says("did not answer") => None,

@@ -11,7 +11,7 @@ use tokio::{
     net::{TcpListener, TcpStream},
 };
 
-use crate::Shell;
+use crate::{Shell, is_installed};
 
 pub fn administration(sh: &Shell) {
     assert_eq!(sh.ok("$M status | awk '{print NF, $3, $8}'"), "9 ROLE ALARMS\n9 leader -\n");
@@ -82,6 +82,21 @@ async fn the_printed_command_replaces_a_member() {
     let dir = cluster.dir().display();
     let _new = sh.start(&format!("cd '{dir}' && exec {} 2>new.log", start.trim()));
     sh.until("$M status | grep '^4 .* follower'").await;
+}
+
+#[tokio::test]
+async fn a_member_that_returns_during_the_question_is_not_replaced() {
+    if !is_installed("script", "a replacement on a terminal") {
+        return;
+    }
+    let mut cluster = Cluster::start(3).await;
+    cluster.node_mut(3).kill();
+    let sh = Shell::of(&cluster, &[1, 3]);
+    let mut replace = sh.start("exec script -qec '$M member replace 3' /dev/null");
+    replace.read_until("[y/N]");
+    cluster.node_mut(3).start().await;
+    replace.answer("y");
+    assert!(replace.ends(1).0.contains("member 3 is running"));
 }
 
 #[tokio::test]
@@ -203,7 +218,8 @@ async fn a_wiped_member_that_has_founded_another_cluster_counts_as_lost() {
     wiped.start().await;
     sh.fails("$M endpoint health --cluster", 1, "another cluster answers");
     // An endpoint that a busy machine delays is not compared, so these commands change nothing.
-    for command in ["endpoint health --cluster", "member remove 9", "member replace 9"] {
+    for command in ["endpoint health --cluster", "member remove 9", "member replace 9", "leader 9"]
+    {
         let refused =
             format!("! out=$($M {command} 2>&1) && echo $out | grep 'different clusters'");
         Shell::of(&cluster, &[3, 1]).until(&refused).await;
