@@ -198,7 +198,7 @@ fn host_label(url: &str) -> Option<&str> {
 }
 
 /// Asks on a terminal whether to remove a member, and fails on a no. Returns whether it has asked.
-fn confirm_removal(client: &Client, member: &Member, yes: bool) -> Result<bool> {
+fn confirm_removal(client: &mut Client, member: &Member, yes: bool) -> Result<bool> {
     if yes || !is_interactive() {
         return Ok(false);
     }
@@ -206,12 +206,11 @@ fn confirm_removal(client: &Client, member: &Member, yes: bool) -> Result<bool> 
     let id = id_text(member.id);
     let cluster = client.endpoint();
     confirm(&format!("Remove member {id} at {urls} from the cluster at {cluster} for good?"))?;
+    client.disconnect();
     Ok(true)
 }
 
 async fn remove(client: &mut Client, member: &Member) -> Result<()> {
-    // The asked member may have gone during the checks and the question.
-    client.disconnect();
     client.call(Mode::Write, "Cluster/MemberRemove", MemberRemoveRequest { id: member.id }).await
 }
 

@@ -4,7 +4,7 @@ use metastore_proto::{HEALTH_INTERVAL, etcdserverpb::Member, urls};
 use serde_json::Value;
 use tokio::time::{Duration, Instant, sleep};
 
-use super::{add, cluster_id, confirm_removal, find, id_text, is_small, list_with_header, remove};
+use super::{add, cluster_id, confirm_removal, find, id_text, is_small, list, remove};
 use crate::{
     client::{Client, Mode, PAUSE},
     error::{Error, Result},
@@ -36,6 +36,8 @@ pub(super) async fn run(
         new.peer_ur_ls = vec![url];
         new.client_ur_ls.clear();
     }
+    // The overview of the cluster waits for frozen members.
+    client.timeout = client.timeout.max(status::PROBE);
     let replication = standby::replication(client).await?;
     let may_be_etcd = replication.is_none() && !is_small(old.id);
     check_stopped(client, old, may_be_etcd).await?;
@@ -48,7 +50,7 @@ pub(super) async fn run(
 }
 
 /// Fails if a member runs, or if that is unknown.
-async fn check_stopped(client: &Client, member: &Member, may_be_etcd: bool) -> Result<()> {
+async fn check_stopped(client: &mut Client, member: &Member, may_be_etcd: bool) -> Result<()> {
     let id = id_text(member.id);
     match is_running(client, member, may_be_etcd).await {
         Ok(false) => Ok(()),
@@ -64,26 +66,25 @@ async fn check_stopped(client: &Client, member: &Member, may_be_etcd: bool) -> R
 
 /// Returns whether a member runs. Also asks the cluster, because the member may advertise no URL
 /// that leads to it from this machine.
-async fn is_running(client: &Client, member: &Member, may_be_etcd: bool) -> Result<bool> {
-    // The overview of the cluster waits for frozen members.
-    let mut client = client.fork();
-    client.timeout = client.timeout.max(status::PROBE);
+async fn is_running(client: &mut Client, member: &Member, may_be_etcd: bool) -> Result<bool> {
+    let cluster_id = cluster_id(status::of(client).await?.header);
+    if status::of_member(client, member, cluster_id).await.is_some() {
+        return Ok(true);
+    }
     let id = id_text(member.id);
     let mut has_waited = false;
     loop {
-        // The read finds an endpoint with a leader. One that is cut off takes all others for dead.
-        let header = list_with_header(&mut client, Mode::Read).await?.header;
-        if status::of_member(&client, member, cluster_id(header)).await.is_some() {
-            return Ok(true);
-        }
-        let rows = match status::reported(&mut client, &[]).await {
+        // The read renews the login, and leaves an endpoint that is cut off: that one takes all others
+        // for dead.
+        list(client, Mode::Read).await?;
+        let rows = match status::reported(client, &[]).await {
             // etcd may close the connection in place of an answer, which a proxy reports as 502.
             Err(error) if may_be_etcd && !error.says("did not answer") => None,
             rows => rows?,
         };
         // Of other members, etcd names only the leader.
         let Some(rows) = rows else {
-            return Ok(status::of(&mut client).await?.leader == member.id);
+            return Ok(status::of(client).await?.leader == member.id);
         };
         let row = rows.iter().find(|row| row["id"] == id).unwrap_or(&Value::Null);
         if status::is_up(row) || row["role"] == "older" {

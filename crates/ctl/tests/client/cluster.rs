@@ -100,6 +100,17 @@ async fn a_member_that_returns_during_the_question_is_not_replaced() {
 }
 
 #[tokio::test]
+async fn a_replacement_outlasts_its_token() {
+    let mut cluster = Cluster::start_with(3, &[("--auth-token-ttl", "2")]).await;
+    cluster.lead(1).await;
+    let sh = Shell::of(&cluster, &[1]);
+    sh.ok("echo secret | $M user add root && $M user grant root root && $M auth enable");
+    // The command waits for a frozen member for longer than the token lasts.
+    cluster.node_mut(3).pause();
+    sh.until("$M member replace 3 --user root:secret").await;
+}
+
+#[tokio::test]
 async fn a_replacement_waits_for_a_voter_that_has_just_started() {
     let dir = tempfile::tempdir().expect("a directory");
     let [mut asked, _other, mut lost] = start_as_etcd(dir.path()).await;

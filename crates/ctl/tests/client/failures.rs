@@ -70,10 +70,16 @@ async fn no_running_member_is_replaced_whichever_answer_is_lost() {
     let closed_url = format!("http://127.0.0.1:{}", free_port());
     let cluster = Cluster::start_with(3, &[("--advertise-client-url", &closed_url)]).await;
     cluster.lead(1).await;
-    for passed in 0..4 {
-        losing_shell(&cluster, passed, Duration::ZERO).await.start("$M member replace 3").ends(1);
+    // A busy machine may make the client pass over the first endpoint, so there are several rounds.
+    for passed in (0..8).cycle().take(40) {
+        let sh = losing_shell(&cluster, passed, Duration::ZERO).await;
+        let (_, errors) = sh.start("$M member replace 3").ends(1);
         assert!(cluster.http(1).members().await.iter().any(|(id, ..)| *id == 3));
+        if errors.contains("cannot tell") {
+            return;
+        }
     }
+    panic!("the overview, which is the last answer, was never lost");
 }
 
 #[tokio::test(flavor = "multi_thread")]
