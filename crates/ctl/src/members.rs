@@ -108,7 +108,7 @@ impl Membership {
     }
 }
 
-/// Checks the form of a peer URL. The server judges its host.
+/// Checks the form of a peer URL. The server judges its host, so that a bad one exits with 1, as released.
 fn peer_url(text: &str) -> Result<String, String> {
     let url = text.trim().trim_end_matches('/').to_ascii_lowercase();
     let is_valid = url.parse().is_ok_and(|uri: http::Uri| {

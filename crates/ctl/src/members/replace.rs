@@ -82,7 +82,7 @@ async fn is_running(client: &mut Client, member: &Member, may_be_etcd: bool) -> 
             Err(error) if may_be_etcd && !error.says("did not answer") => None,
             rows => rows?,
         };
-        // Of other members, etcd names only the leader.
+        // etcd's status shows that the leader runs, and says nothing about followers.
         let Some(rows) = rows else {
             return Ok(status::of(client).await?.leader == member.id);
         };

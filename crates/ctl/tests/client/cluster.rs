@@ -4,7 +4,7 @@ use std::{io, path::Path};
 
 use metastore_harness::{
     Member, Place, built_binary,
-    testing::{Cluster, free_port},
+    testing::{Cluster, eventually, free_port},
 };
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -228,12 +228,12 @@ async fn a_wiped_member_that_has_founded_another_cluster_counts_as_lost() {
     wiped.set("--cluster", format!("3={}", wiped.peer_url()));
     wiped.start().await;
     sh.fails("$M endpoint health --cluster", 1, "another cluster answers");
-    // An endpoint that a busy machine delays is not compared, so these commands change nothing.
-    for command in ["endpoint health --cluster", "member remove 9", "member replace 9", "leader 9"]
-    {
-        let refused =
-            format!("! out=$($M {command} 2>&1) && echo $out | grep 'different clusters'");
-        Shell::of(&cluster, &[3, 1]).until(&refused).await;
+    let mixed = Shell::of(&cluster, &[3, 1]);
+    mixed.fails("$M endpoint health --cluster", 1, "different clusters");
+    // An endpoint that a busy machine delays is not compared, so these name no member and are repeated.
+    for command in ["member remove 9", "member replace 9", "leader 9"] {
+        let refusal = || mixed.fails(&format!("$M {command}"), 1, "");
+        eventually(command, async || refusal().contains("different clusters").then_some(())).await;
     }
     assert_eq!(sh.json("$M member replace 3")["id"], "4");
 }
@@ -288,7 +288,7 @@ async fn hide_report(mut peer: TcpStream, port: u16, answer: &str) -> io::Result
 #[tokio::test(flavor = "multi_thread")]
 async fn a_running_member_without_a_report_is_not_replaced() {
     let not_found = "HTTP/1.1 404 Not Found\r\nconnection: close\r\n\r\n";
-    for (answer, state) in [("", "unreachable"), (not_found, "older")] {
+    for (answer, state, is_counted) in [("", "unreachable", false), (not_found, "older", true)] {
         let mut cluster = Cluster::new(3);
         let hidden = cluster.node_mut(3);
         let port = free_port();
@@ -305,6 +305,9 @@ async fn a_running_member_without_a_report_is_not_replaced() {
         let sh = Shell::of(&cluster, &[1]);
         sh.until(&format!("$M status | grep '^3 .* {state}'")).await;
         sh.fails("$M member replace 3", 1, "is running");
+        cluster.node_mut(2).kill();
+        let majority = format!(r#""majority":{is_counted}"#);
+        sh.until(&format!("curl -s $METASTORE_ENDPOINTS/-/cluster | grep '{majority}'")).await;
     }
 }
 
