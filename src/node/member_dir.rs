@@ -331,7 +331,11 @@ impl MemberDir {
     }
 
     fn stand_ins(&self) -> Vec<Step> {
-        [ETCD_DATABASE, WAL_STAND_IN].map(|name| Step::CreateDir(self.member().join(name))).into()
+        self.stand_in_paths().map(Step::CreateDir).into()
+    }
+
+    fn stand_in_paths(&self) -> [PathBuf; 2] {
+        [ETCD_DATABASE, WAL_STAND_IN].map(|name| self.member().join(name))
     }
 
     /// Returns whether there are data without the stand-in for etcd's log. A script may have deleted it
@@ -379,18 +383,16 @@ impl MemberDir {
             let remedy = format!("name another --data-dir, or move {} away", place.display());
             return Err(Fatal::new(what, remedy));
         }
-        let member = self.member();
-        let missing: Vec<_> = member.ancestors().take_while(|dir| !dir.exists()).collect();
-        let made = create_complete(&self.data(), |dir| {
-            let made = make(dir)?;
-            self.keep_etcd_out()?;
-            Ok(made)
-        });
-        if made.is_err() {
-            // Installers would take an empty `member` for a member that has joined.
-            let _not_empty = missing.into_iter().try_for_each(fs::remove_dir);
-        }
-        made
+        // Installers would take an empty `member` for a member that has joined.
+        remove_on_failure(&[self.member()], || {
+            create_complete(&self.data(), |dir| {
+                // The stand-ins come first, or an etcd would found an empty store after a kill.
+                remove_on_failure(&self.stand_in_paths(), || {
+                    self.keep_etcd_out()?;
+                    make(dir)
+                })
+            })
+        })
     }
 
     /// Replaces restored files of etcd by the data that `make` writes to a directory. Returns the
@@ -439,6 +441,21 @@ impl MemberDir {
     fn unreadable(&self, cause: io::Error) -> Fatal {
         Fatal::storage(format!("read {}", self.root.display()), cause)
     }
+}
+
+/// Runs work that creates these directories. If it fails, removes those of them and of their parents
+/// that are new and empty.
+fn remove_on_failure<T>(
+    dirs: &[PathBuf],
+    work: impl FnOnce() -> Result<T, Fatal>,
+) -> Result<T, Fatal> {
+    let ancestors = dirs.iter().flat_map(|dir| dir.ancestors());
+    let missing: Vec<_> = ancestors.filter(|dir| !dir.exists()).collect();
+    work().inspect_err(|_| {
+        for dir in missing {
+            let _not_empty = fs::remove_dir(dir);
+        }
+    })
 }
 
 fn is_filled(dir: &Path) -> bool {

@@ -197,3 +197,28 @@ fn data_of_two_members_stay_where_they_are() {
         assert_eq!(tree(home.path()), before);
     }
 }
+
+#[test]
+fn etcd_is_kept_out_from_the_beginning_of_an_import() {
+    let home = TempDir::new().unwrap();
+    let dir = MemberDir::new(home.path()).unwrap();
+    let keeps_etcd_out = dir.create(|_| {
+        let rival = dir.create(|_| Ok(())).unwrap_err();
+        assert!(rival.what.contains("is writing to"), "{rival}");
+        Ok([ETCD_DATABASE, WAL_STAND_IN].map(|name| dir.member().join(name).is_dir()))
+    });
+    assert_eq!(keeps_etcd_out, Ok([true, true]));
+}
+
+#[test]
+fn a_failed_import_deletes_only_the_directories_that_it_has_made() {
+    for existing in ["", "data", "data/member/wal", "data/member/snap/db"] {
+        let home = TempDir::new().unwrap();
+        fs::create_dir_all(home.path().join(existing)).unwrap();
+        let before = tree(home.path());
+        let dir = MemberDir::new(&home.path().join("data")).unwrap();
+        let failure = dir.create(|_| Err::<(), _>(Fatal::corrupt("half-way"))).unwrap_err();
+        assert_eq!(failure.what, "half-way");
+        assert_eq!(tree(home.path()), before, "with {existing:?}");
+    }
+}
