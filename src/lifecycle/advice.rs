@@ -72,6 +72,17 @@ pub(super) fn other_origin(id: u64) -> Fatal {
     )
 }
 
+pub(super) fn data_of_other_founder(owner: &Member, in_flags: &str) -> Fatal {
+    Fatal::new(
+        format!(
+            "the data are those of member {:?} at {}, but the flags are those of member {in_flags:?}",
+            owner.name, owner.peer_url
+        ),
+        "give each member its own data: import its own directory and --wal-dir, or restore with its \
+         own --name; a member without any starts empty, with --initial-cluster-state=existing",
+    )
+}
+
 pub(super) fn cluster_without_quorum(id: u64, witness: &Report) -> String {
     format!(
         "member {} has already been bootstrapped: {} belongs to an earlier founding, which has no \

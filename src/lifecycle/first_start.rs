@@ -16,13 +16,28 @@ use crate::{
     config::ClusterEntry,
     error::Fatal,
     machine,
-    proto::{FoundingRecord, JoinResponse, Members, join_response::Refusal},
+    proto::{FoundingRecord, JoinResponse, Member, Members, join_response::Refusal},
 };
 
 /// Number of surveys that may miss a joining member at the URL that it was added with.
 const MAX_MISSES: u32 = 5;
 
 impl Lifecycle {
+    /// Checks the name and the peer URLs of the flags against imported or restored data that have not
+    /// run yet. Either alone may be outdated, because etcd reads neither to find a member's id.
+    ///
+    /// # Errors
+    /// When both are another founder's. The start would take the id from the owner of the data.
+    pub fn check_owner(&self, name: &str, peer_urls: &[String]) -> Result<(), Fatal> {
+        let Some(founders) = self.founders().filter(|_| !self.options.force) else { return Ok(()) };
+        let Some(owner) = machine::member(&founders, self.options.id) else { return Ok(()) };
+        let namesakes = founders.members.iter().filter(|it| it.name == name && owner.name != name);
+        if namesakes.flat_map(Member::peer_urls).any(|url| peer_urls.contains(&url)) {
+            return Err(advice::data_of_other_founder(owner, name));
+        }
+        Ok(())
+    }
+
     /// Founds the cluster once a majority of the voters is known to start from the same state.
     pub(super) fn found_by_majority(
         &mut self,

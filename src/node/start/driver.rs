@@ -69,6 +69,9 @@ impl Driver {
             seed: rand::random(),
         };
         let lifecycle = Lifecycle::new(options, stored, disk.opened.as_ref().map(Opened::summary));
+        if let Some(own) = own {
+            lifecycle.check_owner(&own.name, &config.addresses.advertised_peer_urls)?;
+        }
         Ok(Self {
             state: Mutex::new((lifecycle, disk)),
             own_url: OnceLock::new(),
