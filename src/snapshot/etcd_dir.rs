@@ -24,10 +24,15 @@ use crate::{
 use wal::Wal;
 
 /// Remedy for files that etcd did not close. etcd 3.4 stores its log position only with a key.
-const STOP_CLEANLY: &str = "start etcd on it, put any key, stop it with SIGTERM, and import again";
+const STOP_CLEANLY: &str =
+    "start the etcd cluster, put any key, stop it with SIGTERM, and import again";
 
 /// Start of the remedy for a log that may not be the one of the database.
 const CHECK_WAL_DIR: &str = "if etcd had a --wal-dir, give the same one; otherwise";
+
+/// Remedy for a member that cannot be imported. With a copy of another one's data it would have that id.
+const REJOIN: &str = "import the other members, and once they serve, start this one with an empty \
+    directory and --initial-cluster-state=existing";
 
 /// Options of `snapshot import`.
 #[derive(Debug, Clone)]
@@ -64,6 +69,8 @@ impl Import {
             MemberDir::new(&self.data_dir)?.create(|dir| source.import_to(dir))?;
         let names: Vec<_> = members.members.iter().map(|member| member.name.as_str()).collect();
         let dir = self.data_dir.display();
+        let own_id = source.wal.owner.member_id;
+        let own_name = machine::member(&members, own_id).map_or("", |own| &own.name);
         let json = json!({
             "source": self.source.to_string_lossy(), "data_dir": dir.to_string(),
             "revision": revision, "keys": keys, "leases": leases, "members": names,
@@ -72,24 +79,36 @@ impl Import {
         let mut text = format!(
             "imported {} to {dir}: revision {revision}, {keys} keys, {leases} leases, cluster {:x} \
              with the members {names:?}\n\
-             this is member {:x}\n\
+             this is member {own_id:x}, named {own_name:?}\n\
              import each member's directory, then start each with its flags and --data-dir {dir}",
             self.source.display(),
             members.cluster_id,
-            source.wal.owner.member_id,
         );
         if alarms > 0 {
             text += "\nleft out: etcd's alarms; if `etcdctl alarm list` names this member as CORRUPT, do \
                 not use its data";
         }
+        if !has_started_majority(&members) {
+            text += "\nthe cluster needs a member that was added and had not started; if that has no \
+                data, start this member once with --force-new-cluster, and add the others again";
+        }
         Ok(Report { text, json }.with_cluster_id(members.cluster_id))
     }
 }
 
-/// Returns the remedy for a database whose log was not found.
+/// Returns whether a majority of the voters has a name, which an added member gets at its first start.
+/// Only members with data count at the founding.
+fn has_started_majority(members: &Members) -> bool {
+    let voters = members.members.iter().filter(|member| !member.learner);
+    2 * voters.clone().filter(|member| !member.name.is_empty()).count() > voters.count()
+}
+
+/// Returns the remedy for a database without a log that fits it. A restore founds a new cluster, which
+/// would serve beside the other members, so it comes last.
 fn remedy_without_log(database: &Path) -> String {
     format!(
-        "{CHECK_WAL_DIR} restore the database, which may lack the last writes: \
+        "{CHECK_WAL_DIR} {REJOIN}. Only if no other member is left to start, make a new cluster \
+         of the database, which may lack the last writes: \
          metastore snapshot restore {} --skip-hash-check --data-dir NEW",
         database.display()
     )
@@ -145,7 +164,12 @@ impl EtcdDir {
 
     /// Returns the members, a summary of the data, and the number of alarms that are left out.
     fn import_to(&self, dir: &Path) -> Result<(Members, Imported, u64), Fatal> {
-        let (reader, contents) = contents(&self.database)?;
+        let (reader, contents) = contents(&self.database).map_err(|fatal| {
+            Fatal::new(
+                fatal.what,
+                format!("check the disk; if etcd cannot use it either, {REJOIN}"),
+            )
+        })?;
         // Such a log would hide unapplied writes, and would lower the term.
         if self.wal.last < contents.applied_index {
             let what = format!(
@@ -158,12 +182,17 @@ impl EtcdDir {
         }
         let unapplied = self.wal.writes_after(contents.applied_index);
         if unapplied > 0 {
+            // The remedy has etcd apply this log, so it must not be another cluster's. The database
+            // of an etcd that was killed early lists nobody yet.
+            if !self.bucket(&reader, b"members")?.is_empty() {
+                self.members(&reader)?;
+            }
             let root = self.root.display();
             let what = format!("{unapplied} writes in {root} may be only in etcd's log (WAL)");
             // etcd refuses that put under an alarm, and still logs it.
             let disarm =
                 if contents.alarms > 0 { "; disarm its alarms before the put" } else { "" };
-            return Err(Fatal::new(what, format!("{STOP_CLEANLY}{disarm}")));
+            return Err(Fatal::new(what, format!("{CHECK_WAL_DIR} {STOP_CLEANLY}{disarm}")));
         }
         let members = self.members(&reader)?;
         let id = self.wal.owner.member_id;
@@ -183,27 +212,32 @@ impl EtcdDir {
     fn members(&self, reader: &Reader) -> Result<Members, Fatal> {
         let unfit = |why: String| {
             let what = format!("the members in {} cannot be imported: {why}", self.root.display());
-            let remedy = "use another member's directory, or restore a snapshot";
-            Fatal::new(what, format!("{CHECK_WAL_DIR} {remedy}"))
+            Fatal::new(what, remedy_without_log(&self.database))
         };
         let mut members = Members { cluster_id: self.wal.owner.cluster_id, ..Members::default() };
         // The restore of etcd 3.4 writes the new members only to the log.
         let records = match self.is_unused() {
             true => self.wal.founders.clone(),
-            false => self.stored_members(reader)?.iter().map(|(_, json)| json.to_vec()).collect(),
+            false => {
+                self.bucket(reader, b"members")?.iter().map(|(_, json)| json.to_vec()).collect()
+            }
         };
         for record in records {
             members.members.push(membership::decode(&record).map_err(unfit)?);
         }
         if !self.is_unused() {
             let snap_dir = self.root.join("member/snap");
-            members.members =
-                membership::present(members.members, &self.wal, &snap_dir).map_err(unfit)?;
+            let accepted = membership::accepted_ids(&self.bucket(reader, b"meta")?);
+            members.members = membership::present(members.members, &accepted, &self.wal, &snap_dir)
+                .map_err(unfit)?;
         }
         members.members.sort_by_key(|member| member.id);
         let id = self.wal.owner.member_id;
         if machine::member(&members, id).is_none() {
-            return Err(unfit(format!("its own member {id:x} is not among them")));
+            return Err(unfit(format!(
+                "the log (WAL) is of member {id:x}, which was removed, has not finished joining, \
+                 or belongs to another cluster"
+            )));
         }
         if !members.members.is_sorted_by(|one, next| 0 < one.id && one.id < next.id) {
             return Err(unfit("an id is 0 or occurs twice".to_owned()));
@@ -211,8 +245,29 @@ impl EtcdDir {
         Ok(members)
     }
 
-    fn stored_members(&self, reader: &Reader) -> Result<Vec<Pair>, Fatal> {
-        let pairs = reader.iter(b"members").and_then(|pairs| pairs.into_iter().flatten().collect());
+    fn bucket(&self, reader: &Reader, name: &[u8]) -> Result<Vec<Pair>, Fatal> {
+        let pairs = reader.iter(name).and_then(|pairs| pairs.into_iter().flatten().collect());
         pairs.map_err(|error| failed("read", &self.database, error.into()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::proto::Member;
+
+    #[test]
+    fn only_voters_with_a_name_count_towards_the_started_majority() {
+        let has_majority = |members: &[(&str, bool)]| {
+            let members = members.iter().map(|&(name, learner)| Member {
+                name: name.into(),
+                learner,
+                ..Member::default()
+            });
+            has_started_majority(&Members { members: members.collect(), ..Members::default() })
+        };
+        assert!(has_majority(&[("a", false), ("", true)]));
+        assert!(has_majority(&[("a", false), ("b", false), ("", false)]));
+        assert!(!has_majority(&[("a", false), ("b", true), ("", false)]));
     }
 }

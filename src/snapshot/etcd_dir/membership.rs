@@ -10,7 +10,7 @@ use prost::Message;
 use serde_json::Value;
 
 use super::wal::{ConfState, Snapshot, Wal};
-use crate::{proto::Member, transport::JsonMember};
+use crate::{proto::Member, storage::bolt::Pair, transport::JsonMember};
 
 /// Content of a file `*.snap`.
 #[derive(Message)]
@@ -36,10 +36,21 @@ struct SnapshotMetadata {
     conf_state: Option<ConfState>,
 }
 
-/// Returns the present members. `listed` are those of the bucket, and `snap_dir` has etcd's files
-/// `*.snap`.
+/// Returns the ids in raft's configuration, which etcd stores in the bucket `meta` since 3.5, after
+/// every change that it accepts (`applyConfChange` in `etcdserver/server.go`).
+pub(super) fn accepted_ids(meta: &[Pair]) -> Vec<u64> {
+    let stored = meta.iter().find(|(key, _)| key == "confState");
+    let json: Value =
+        stored.and_then(|(_, json)| serde_json::from_slice(json).ok()).unwrap_or_default();
+    let lists = ["voters", "learners"].into_iter().filter_map(|role| json[role].as_array());
+    lists.flatten().filter_map(Value::as_u64).collect()
+}
+
+/// Returns the present members. `listed` are those of the bucket, `accepted` are the [`accepted_ids`],
+/// and `snap_dir` has etcd's files `*.snap`.
 pub(super) fn present(
     listed: Vec<Member>,
+    accepted: &[u64],
     wal: &Wal,
     snap_dir: &Path,
 ) -> Result<Vec<Member>, String> {
@@ -62,6 +73,9 @@ pub(super) fn present(
             None if conf_state.voters.contains(&id) || conf_state.learners.contains(&id) => {
                 from_v2_store(&store, id)?
             }
+            // A force can cut the log of 3.5 below the applied index. Up to that index, etcd then
+            // writes no entry to the bucket.
+            None if accepted.contains(&id) => decode(wal.added(id).unwrap_or_default())?,
             // etcd has refused this addition when it applied the entry.
             None => continue,
         };
@@ -105,6 +119,7 @@ mod tests {
         #[test]
         fn a_snap_file_counts_only_with_its_checksum(store: Vec<u8>, error in 0..3_u32) {
             drop((decode_snap_file(&store), decode(&store)));
+            drop(accepted_ids(&[("confState".into(), store.clone().into())]));
             let snapshot = RaftSnapshot { store: store.clone(), metadata: None }.encode_to_vec();
             let file = SnapFile { crc: crc32c::crc32c(&snapshot) ^ error, snapshot };
             let read = decode_snap_file(&file.encode_to_vec()).map(|file| file.store);

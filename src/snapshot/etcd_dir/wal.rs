@@ -185,6 +185,14 @@ impl Wal {
         members
     }
 
+    /// Returns the member with this id as it was added, as JSON.
+    pub fn added(&self, id: u64) -> Option<&[u8]> {
+        let mut changes = self.conf_changes.iter().map(|(_, change)| change);
+        let addition =
+            changes.find(|it| it.id == id && [ADD_VOTER, ADD_LEARNER].contains(&it.kind));
+        addition.map(|change| &change.member[..])
+    }
+
     fn read_file(&mut self, mut file: impl BufRead) -> io::Result<()> {
         while !file.fill_buf()?.is_empty() {
             let mut head = [0; 8];
@@ -234,8 +242,8 @@ impl Wal {
         self.writes.truncate(self.writes.partition_point(|index| *index < entry.index));
         self.conf_changes.truncate(self.conf_changes.partition_point(|(at, _)| *at < entry.index));
         if entry.kind != 0 {
-            let mut change = ConfChange::decode(&entry.data[..])?;
-            let member = std::mem::take(&mut change.member);
+            let change = ConfChange::decode(&entry.data[..])?;
+            let member = change.member.clone();
             self.conf_changes.push((entry.index, change));
             if entry.term == 1 {
                 self.founders.push(member);
@@ -271,6 +279,7 @@ fn may_write(mut request: &[u8]) -> io::Result<bool> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::snapshot::etcd_dir::membership::{accepted_ids, present};
 
     const PUT: &[u8] = b"\x08\x01\x22\x00";
     const RANGE: &[u8] = b"\x08\x01\x1a\x00";
@@ -316,6 +325,21 @@ mod tests {
         }
         let at_snapshot = ConfState { voters: vec![1, 2], learners: vec![3] };
         assert_eq!(wal.configuration(4, &at_snapshot), [(1, false), (3, false), (4, true)].into());
+    }
+
+    #[test]
+    fn an_addition_that_the_bucket_lacks_counts_only_if_raft_has_accepted_it() {
+        let mut wal = Wal { snapshots: vec![Snapshot::default()], ..Wal::default() };
+        for (id, kind) in [(1, ADD_VOTER), (2, ADD_VOTER), (3, ADD_LEARNER)] {
+            let member = format!(r#"{{"id":{id},"peerURLs":["http://m:{id}"]}}"#).into_bytes();
+            let data = ConfChange { kind, id, member }.encode_to_vec();
+            wal.entry(&Entry { kind: 1, term: 2, index: id, data }).unwrap();
+        }
+        let meta = [("confState".into(), r#"{"voters":[1],"learners":[3]}"#.into())];
+        let snap_dir = tempfile::tempdir().unwrap();
+        let members = present(Vec::new(), &accepted_ids(&meta), &wal, snap_dir.path()).unwrap();
+        let found = Vec::from_iter(members.iter().map(|it| (it.peer_url.as_str(), it.learner)));
+        assert_eq!(found, [("http://m:1", false), ("http://m:3", true)]);
     }
 
     #[test]

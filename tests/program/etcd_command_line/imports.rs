@@ -1,6 +1,6 @@
 //! Imports from clusters of a real etcd: terms, salted passwords, members of before a restore.
 
-use std::process::Command;
+use std::{fs, process::Command};
 
 use nix::{
     sys::signal::{Signal, kill},
@@ -10,7 +10,11 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 use crate::etcd_command_line::{
-    Running, files::installed, process::eventually, site::Site, wait_for,
+    Running,
+    files::{installed, real_etcd},
+    process::eventually,
+    site::Site,
+    wait_for,
 };
 
 const QUICK: [&str; 2] = ["--heartbeat-interval=50", "--election-timeout=500"];
@@ -212,4 +216,40 @@ async fn an_import_says_that_it_leaves_alarms_out() {
     stop(&mut etcds[0]);
     let report = site.snapshot("import m0.etcd --data-dir new").expect("import");
     assert!(report.contains("left out: etcd's alarms"), "{report}");
+}
+
+#[tokio::test]
+async fn a_member_without_its_log_joins_the_others_and_cannot_use_their_data() {
+    let Some(_) = installed(&["etcd"]) else { return };
+    let site = Site::new();
+    let etcds = start_etcds(&site, &[0, 1, 2]).await;
+    stop_and_import(&site, &[0, 1], etcds, "").await;
+    let _second = start_imported(&site, 1);
+    site.snapshot("import m0.etcd --data-dir copy").expect("import");
+    site.refuses(2, &["--data-dir=copy"], "the data are those of member").await;
+    // The owner of the data still has its id, and a name alone may change.
+    let _first = site.serve(0, &["--data-dir=new-0", "--name=m1"]).await;
+
+    fs::remove_dir_all(site.place.path("m2.etcd/member/wal")).expect("lose the log");
+    let refusal = site.snapshot("import m2.etcd --data-dir new-2").expect_err("no log");
+    let existing = "--initial-cluster-state=existing";
+    assert!(refusal.contains(existing), "{refusal}");
+    let _third = site.serve(2, &["--data-dir=new-2", &site.cluster(3), existing]).await;
+    assert_eq!(site.endpoint(2).get("key").await.as_deref(), Some("value"));
+}
+
+#[tokio::test]
+async fn nothing_advises_starting_etcd_with_the_log_of_another_cluster() {
+    let Some(_) = installed(&["etcd"]) else { return };
+    let site = Site::new();
+    let other = Site::new();
+    for (site, puts) in [(&site, 1), (&other, 5)] {
+        let mut etcd = real_etcd(site).await;
+        (0..puts).for_each(|_| drop(etcdctl(site, 0, "put key value")));
+        stop(&mut etcd);
+    }
+    let log = other.place.path("m0.etcd/member/wal");
+    let import = format!("import m0.etcd --wal-dir {} --data-dir new", log.display());
+    let refusal = site.snapshot(&import).expect_err("a foreign log");
+    assert!(refusal.contains("another cluster") && !refusal.contains("put any key"), "{refusal}");
 }
