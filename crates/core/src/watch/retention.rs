@@ -14,7 +14,8 @@ use crate::{
     storage::Engine,
 };
 
-/// Time for which a compaction waits for a watch whose client leaves its queue full.
+/// Time for which a compaction waits for a watch whose client leaves its queue full. Reading does not
+/// extend it: one slow client would hold the space that a compaction must free after a NOSPACE alarm.
 pub const CLIENT_GRACE: Duration = Duration::from_secs(5);
 
 /// Time for which a compaction waits for pages that this member has to read.
