@@ -31,8 +31,11 @@ impl Lifecycle {
     pub fn check_owner(&self, name: &str, peer_urls: &[String]) -> Result<(), Fatal> {
         let Some(founders) = self.founders().filter(|_| !self.options.force) else { return Ok(()) };
         let Some(owner) = machine::member(&founders, self.options.id) else { return Ok(()) };
-        let namesakes = founders.members.iter().filter(|it| it.name == name && owner.name != name);
-        if namesakes.flat_map(Member::peer_urls).any(|url| peer_urls.contains(&url)) {
+        let others = founders.members.iter().filter(|member| member.id != owner.id);
+        // An added member has no name before its first start.
+        let namesakes = others.filter(|member| member.name == name || member.name.is_empty());
+        let has_url = namesakes.flat_map(Member::peer_urls).any(|url| peer_urls.contains(&url));
+        if has_url && owner.name != name {
             return Err(advice::data_of_other_founder(owner, name));
         }
         Ok(())

@@ -5,6 +5,7 @@ mod wal;
 
 use std::{
     fs::File,
+    io::ErrorKind,
     path::{Path, PathBuf},
 };
 
@@ -30,9 +31,8 @@ const STOP_CLEANLY: &str =
 /// Start of the remedy for a log that may not be the one of the database.
 const CHECK_WAL_DIR: &str = "if etcd had a --wal-dir, give the same one; otherwise";
 
-/// Remedy for a member that cannot be imported. With a copy of another one's data it would have that id.
-const REJOIN: &str = "import the other members, and once they serve, start this one with an empty \
-    directory and --initial-cluster-state=existing";
+/// Remedy where the right steps depend on the other members, which an import does not see.
+const SEE_MANUAL: &str = "see \"A member cannot be imported\" in docs/etcd-data.md";
 
 /// Options of `snapshot import`.
 #[derive(Debug, Clone)]
@@ -89,8 +89,8 @@ impl Import {
                 not use its data";
         }
         if !has_started_majority(&members) {
-            text += "\nthe cluster needs a member that was added and had not started; if that has no \
-                data, start this member once with --force-new-cluster, and add the others again";
+            text += "\nthe cluster needs a member that was added and had not started; if that has no data, ";
+            text += SEE_MANUAL;
         }
         Ok(Report { text, json }.with_cluster_id(members.cluster_id))
     }
@@ -103,12 +103,14 @@ fn has_started_majority(members: &Members) -> bool {
     2 * voters.clone().filter(|member| !member.name.is_empty()).count() > voters.count()
 }
 
-/// Returns the remedy for a database without a log that fits it. A restore founds a new cluster, which
-/// would serve beside the other members, so it comes last.
+/// Returns the remedy for a database without a log that fits it. The database may be the newest copy, and
+/// a restore of it would serve beside the other members, so each way has its condition.
 fn remedy_without_log(database: &Path) -> String {
     format!(
-        "{CHECK_WAL_DIR} {REJOIN}. Only if no other member is left to start, make a new cluster \
-         of the database, which may lack the last writes: \
+        "{CHECK_WAL_DIR} keep this directory. If a majority imports with at least the revision that \
+         `snapshot status` shows for this database, start those, and then this member with an empty \
+         directory and --initial-cluster-state=existing. If not, {SEE_MANUAL}. The last resort, in \
+         place of all members, is a new cluster that may lack the last writes: \
          metastore snapshot restore {} --skip-hash-check --data-dir NEW",
         database.display()
     )
@@ -140,10 +142,10 @@ impl EtcdDir {
         let wal_dir = wal_dir.map_or_else(|| root.join("member/wal"), Path::to_owned);
         let wal = Wal::read(&wal_dir).map_err(|cause| {
             let what = format!("cannot read etcd's log in {}: {cause}", wal_dir.display());
-            if wal_dir.exists() {
-                return Fatal::new(what, format!("{CHECK_WAL_DIR} {STOP_CLEANLY}"));
+            if cause.kind() == ErrorKind::NotFound {
+                return Fatal::new(what, remedy_without_log(&database));
             }
-            Fatal::new(what, remedy_without_log(&database))
+            Fatal::new(what, format!("{CHECK_WAL_DIR} {STOP_CLEANLY}; if that fails, {SEE_MANUAL}"))
         })?;
         Ok(Self { root: root.to_owned(), database, wal, _lock: lock })
     }
@@ -165,10 +167,7 @@ impl EtcdDir {
     /// Returns the members, a summary of the data, and the number of alarms that are left out.
     fn import_to(&self, dir: &Path) -> Result<(Members, Imported, u64), Fatal> {
         let (reader, contents) = contents(&self.database).map_err(|fatal| {
-            Fatal::new(
-                fatal.what,
-                format!("check the disk; if etcd cannot use it either, {REJOIN}"),
-            )
+            Fatal::new(fatal.what, format!("check the disk, keep this directory, and {SEE_MANUAL}"))
         })?;
         // Such a log would hide unapplied writes, and would lower the term.
         if self.wal.last < contents.applied_index {
@@ -182,17 +181,16 @@ impl EtcdDir {
         }
         let unapplied = self.wal.writes_after(contents.applied_index);
         if unapplied > 0 {
-            // The remedy has etcd apply this log, so it must not be another cluster's. The database
-            // of an etcd that was killed early lists nobody yet.
-            if !self.bucket(&reader, b"members")?.is_empty() {
-                self.members(&reader)?;
-            }
+            // The remedy has etcd apply this log.
+            self.check_log_is_own(&reader)?;
             let root = self.root.display();
             let what = format!("{unapplied} writes in {root} may be only in etcd's log (WAL)");
             // etcd refuses that put under an alarm, and still logs it.
             let disarm =
                 if contents.alarms > 0 { "; disarm its alarms before the put" } else { "" };
-            return Err(Fatal::new(what, format!("{CHECK_WAL_DIR} {STOP_CLEANLY}{disarm}")));
+            let remedy =
+                format!("{CHECK_WAL_DIR} {STOP_CLEANLY}{disarm}; if that fails, {SEE_MANUAL}");
+            return Err(Fatal::new(what, remedy));
         }
         let members = self.members(&reader)?;
         let id = self.wal.owner.member_id;
@@ -207,6 +205,17 @@ impl EtcdDir {
             node::found_continued(dir, id, &members, self.wal.term, fill)?
         };
         Ok((members, imported, contents.alarms))
+    }
+
+    /// Refuses the log of another cluster. The database of a member that was killed early may lack that
+    /// member: it lists nobody yet, or only the first members that the log adds.
+    fn check_log_is_own(&self, reader: &Reader) -> Result<(), Fatal> {
+        let listed = self.bucket(reader, b"members")?;
+        let mut members = listed.iter().filter_map(|(_, json)| membership::decode(json).ok());
+        if listed.is_empty() || members.any(|member| self.wal.added(member.id).is_some()) {
+            return Ok(());
+        }
+        self.members(reader).map(drop)
     }
 
     fn members(&self, reader: &Reader) -> Result<Members, Fatal> {

@@ -140,7 +140,7 @@ impl Wal {
             wal.read_file(BufReader::new(File::open(path)?))?;
         }
         if wal.owner.member_id == 0 || wal.owner.cluster_id == 0 {
-            return Err(io::Error::other("it names no member"));
+            return Err(io::Error::new(io::ErrorKind::NotFound, "it names no member"));
         }
         Ok(wal)
     }

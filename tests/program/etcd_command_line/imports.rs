@@ -223,17 +223,28 @@ async fn a_member_without_its_log_joins_the_others_and_cannot_use_their_data() {
     let Some(_) = installed(&["etcd"]) else { return };
     let site = Site::new();
     let etcds = start_etcds(&site, &[0, 1, 2]).await;
+    let never_started = json!({"peerURLs": [site.peer_url(3)], "isLearner": true});
+    eventually("an addition", async || {
+        let added = site.call(0, "cluster/member/add", never_started.clone()).await;
+        added["member"].is_object().then_some(())
+    })
+    .await;
     stop_and_import(&site, &[0, 1], etcds, "").await;
     let _second = start_imported(&site, 1);
     site.snapshot("import m0.etcd --data-dir copy").expect("import");
-    site.refuses(2, &["--data-dir=copy"], "the data are those of member").await;
+    for member in [2, 3] {
+        site.refuses(member, &["--data-dir=copy"], "the data are those of member").await;
+    }
     // The owner of the data still has its id, and a name alone may change.
     let _first = site.serve(0, &["--data-dir=new-0", "--name=m1"]).await;
 
     fs::remove_dir_all(site.place.path("m2.etcd/member/wal")).expect("lose the log");
+    fs::create_dir(site.place.path("m2.etcd/member/wal")).expect("an empty mount point");
+    site.snapshot("status m2.etcd/member/snap/db").expect("the revision to compare");
     let refusal = site.snapshot("import m2.etcd --data-dir new-2").expect_err("no log");
     let existing = "--initial-cluster-state=existing";
-    assert!(refusal.contains(existing), "{refusal}");
+    assert!(refusal.contains(existing) && refusal.contains("at least the revision"), "{refusal}");
+    site.ready(1).await;
     let _third = site.serve(2, &["--data-dir=new-2", &site.cluster(3), existing]).await;
     assert_eq!(site.endpoint(2).get("key").await.as_deref(), Some("value"));
 }
