@@ -107,10 +107,11 @@ fn has_started_majority(members: &Members) -> bool {
 /// a restore of it would serve beside the other members, so each way has its condition.
 fn remedy_without_log(database: &Path) -> String {
     format!(
-        "{CHECK_WAL_DIR} keep this directory. If a majority imports with at least the revision that \
-         `snapshot status` shows for this database, start those, and then this member with an empty \
-         directory and --initial-cluster-state=existing. If not, {SEE_MANUAL}. The last resort, in \
-         place of all members, is a new cluster that may lack the last writes: \
+        "{CHECK_WAL_DIR} keep this directory. If a majority of its present cluster imports with \
+         at least the revision that `snapshot status` shows for this database, start those, and then \
+         this member with an empty directory and --initial-cluster-state=existing. If not, or after \
+         a --force-new-cluster, {SEE_MANUAL}. The last resort, in place of all members, is a new \
+         cluster that may lack the last writes: \
          metastore snapshot restore {} --skip-hash-check --data-dir NEW",
         database.display()
     )
