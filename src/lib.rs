@@ -38,6 +38,7 @@
 //! |---|---|
 //! | [`error`] | [`Fatal`](error::Fatal) stops the process; [`Rejected`](error::Rejected) is an answer to a client |
 //! | [`config`], [`cli`] | command line and environment, validated once |
+//! | [`pinned_dir`] | paths that follow the data directory if somebody moves it |
 //! | [`version`] | versions of formats and protocols, and their negotiation |
 //! | [`metrics`], [`logging`] | Prometheus metrics; log lines on standard error |
 //! | [`mutants`] | seeded bugs that the tests must find; absent from every shipped binary |
@@ -190,7 +191,7 @@ pub mod transport;
 pub mod version;
 
 pub use metastore_core::{
-    archive, check, lease, machine, mutants, raftlog, replica, standby, watch,
+    archive, check, lease, machine, mutants, pinned_dir, raftlog, replica, standby, watch,
 };
 
 #[doc(hidden)]

@@ -25,6 +25,7 @@ use crate::{
     metrics::Metrics,
     net::tls::Acceptor,
     node::{Node, replacement},
+    pinned_dir,
 };
 
 pub use restart::restart_if_asked;
@@ -115,6 +116,14 @@ pub fn run_until_set(
 /// Turns damage into a restart, if this member heals itself. Returns `Ok` instead of a restart if
 /// the member was told to stop meanwhile.
 fn heal(config: &Config, fatal: Fatal, stop: &Stop, logger: &Logger) -> Result<(), Fatal> {
+    let dir = config.node_dir();
+    // The failure says nothing about the data that are at this path now.
+    if pinned_dir::has_left(&dir) {
+        return Err(Fatal::new(
+            format!("{} was moved or deleted while in use: {}", dir.display(), fatal.what),
+            "put the right data there, and start again",
+        ));
+    }
     let fatal = replacement::note_damage(config, fatal);
     if fatal.is_restart() {
         if stop.leave_to_the_system() {

@@ -20,6 +20,7 @@ const LAYERS: &[&[&str]] = &[
         "logging",
         "mutants",
         "version",
+        "pinned_dir",
         "processor",
         "progress",
         "scratch",

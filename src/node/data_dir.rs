@@ -27,6 +27,7 @@ use parking_lot::Mutex;
 
 use crate::{
     error::Fatal,
+    pinned_dir,
     proto::LogPosition,
     raftlog::{self, Recovered},
     storage::{
@@ -98,6 +99,11 @@ impl DataDir {
             received: Arc::default(),
             sequence: Arc::default(),
         })
+    }
+
+    /// Makes all paths [follow the directory](pinned_dir) if somebody moves it.
+    pub fn pinned(self) -> Self {
+        Self { root: pinned_dir::pin(&self.root), ..self }
     }
 
     /// Sets the budget with which the databases are opened.

@@ -75,7 +75,7 @@ impl Parts {
     /// Has this member's incarnation, name and client URLs replicated.
     async fn publish(&self, running: &Running, own: &EtcdMember) -> Result<(), Fatal> {
         let Identity { member_id: id, incarnation, .. } = running.identity;
-        store_member_id(&own.dir, id)?;
+        store_member_id(&self.dir, id)?;
         loop {
             // The stored members may be older than an earlier start's name or URLs.
             if self.handle.catch_up().await.is_err() {

@@ -69,6 +69,7 @@ mod waiters;
 mod watch;
 
 use std::{
+    path::PathBuf,
     sync::{Arc, OnceLock, atomic::AtomicBool},
     thread::JoinHandle,
     time::{Duration, Instant},
@@ -91,6 +92,7 @@ use crate::{
         listener::{self, Sockets},
         tls::Acceptor,
     },
+    pinned_dir,
     proto::{Identity, Members},
     raftlog::{Recovered, Watermark},
     replica::Event,
@@ -156,6 +158,8 @@ pub(crate) struct Parts {
     /// a connection is driven by the runtime that opened it, and a heartbeat must not wait for
     /// clients.
     client: PeerClient,
+    /// Directory of the markers, [pinned](pinned_dir). The path in `config` may lead to other data by now.
+    dir: PathBuf,
     data_dir: DataDir,
     /// Tokens of users that have logged in.
     tokens: Tokens,
@@ -195,7 +199,10 @@ impl Node {
         let acceptor = Acceptor::for_peers(&config, &logger)?;
         let connector = acceptor.connector(&config)?;
         acceptor.start_monitor(&metrics)?;
-        let (data_dir, raft, recovered) = open_log(&config)?;
+        let data_dir = DataDir::open(replacement::databases_dir(&config)?)?;
+        let data_dir = data_dir.pinned().with_budget(storage_budget(&config));
+        let dir = pinned_dir::pin(&config.node_dir());
+        let (raft, recovered) = open_log(&config, &data_dir)?;
         slog::info!(logger, "Starting with RocksDB persistent storage";
             "data" => config.node_dir().display().to_string());
 
@@ -223,7 +230,7 @@ impl Node {
             }),
         };
         let disk = Disk {
-            dir: config.node_dir(),
+            dir: dir.clone(),
             id: config.id,
             data_dir: data_dir.clone(),
             raft: raft.clone(),
@@ -238,6 +245,7 @@ impl Node {
             clients: clients.clone(),
             admissions: Arc::new(AdmissionDesk::new(&config, client.clone(), logger.clone())),
             client,
+            dir,
             data_dir,
             tokens: Tokens::new(config.users.token_ttl),
             raft,
@@ -438,10 +446,8 @@ impl Parts {
     }
 }
 
-/// Opens the data directory and the raft database, and deletes the leftovers of a crash.
-fn open_log(config: &Config) -> Result<(DataDir, RocksEngine, Recovered), Fatal> {
-    let root = replacement::databases_dir(config)?;
-    let data_dir = DataDir::open(root)?.with_budget(storage_budget(config));
+/// Opens the raft database, and deletes the leftovers of a crash.
+fn open_log(config: &Config, data_dir: &DataDir) -> Result<(RocksEngine, Recovered), Fatal> {
     let raft = data_dir.open_raft()?;
     let recovered = Recovered::read(&raft)?;
     // Before anything is deleted: a log that lost its beginning would look
@@ -450,7 +456,7 @@ fn open_log(config: &Config) -> Result<(DataDir, RocksEngine, Recovered), Fatal>
     data_dir.check_log_present(&recovered)?;
     check_identity(config, &recovered)?;
     data_dir.sweep(recovered.live_state.as_deref())?;
-    Ok((data_dir, raft, recovered))
+    Ok((raft, recovered))
 }
 
 /// Returns the memory, open files and disk space that the databases may use.

@@ -53,8 +53,7 @@ impl Parts {
     /// Starts the threads and tasks. From here on, this member takes part in the cluster.
     pub(super) fn run(self: &Arc<Self>, opened: Opened) -> Result<(), Fatal> {
         let Opened { identity, recovered, machine } = opened;
-        let dir = self.config.node_dir();
-        let recovered = propose_own_hashes(&dir, &self.raft, recovered, &machine)?;
+        let recovered = propose_own_hashes(&self.dir, &self.raft, recovered, &machine)?;
         let (inbox, mailbox) = transport::inbox::channel();
         let directory = self.directory(identity, &recovered, &machine);
         self.lifecycle.ask(|lifecycle| inbox.suspend(lifecycle.doubt()));

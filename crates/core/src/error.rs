@@ -8,6 +8,8 @@
 
 use std::fmt;
 
+use crate::pinned_dir;
+
 /// Remedy for damaged data.
 const DAMAGED: &str = "the data directory is damaged: remove this member and add it again under a \
     new id if the others have a quorum; keep the directory";
@@ -27,7 +29,8 @@ pub struct Fatal {
 impl Fatal {
     /// Returns a failure with a description and a remedy.
     pub fn new(what: impl Into<String>, remedy: impl Into<String>) -> Self {
-        Self { what: one_line(&what.into()), remedy: one_line(&remedy.into()) }
+        let readable = |text: String| one_line(&pinned_dir::with_names(&text));
+        Self { what: readable(what.into()), remedy: readable(remedy.into()) }
     }
 
     /// Returns the failure for a read or write that the disk refused.

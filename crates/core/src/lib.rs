@@ -16,6 +16,7 @@ pub mod check;
 pub mod error;
 pub mod lease;
 pub mod machine;
+pub mod pinned_dir;
 pub mod raftlog;
 pub mod replica;
 pub mod standby;

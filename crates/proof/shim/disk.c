@@ -97,12 +97,20 @@ __attribute__((constructor)) static void begin(void) {
     page = mapped;
 }
 
+static unsigned kind_of_file(int fd) { return page && fd >= 0 && fd < MAX_FILES ? kinds[fd] : 0; }
+
+/* Returns the rest of a path that begins with the directory or with a descriptor in it, or NULL. */
+static const char *rest_of(const char *path) {
+    int fd, length;
+    if (sscanf(path, "/proc/self/fd/%d%n", &fd, &length) == 1)
+        return kind_of_file(fd) ? path + length : NULL;
+    return strncmp(path, root, root_length) == 0 ? path + root_length : NULL;
+}
+
 /* Returns the kind of a file; 0 when it is not below the directory. */
 static unsigned kind_of(const char *path) {
-    if (!page || !path || strncmp(path, root, root_length) != 0)
-        return 0;
-    const char *rest = path + root_length;
-    if (*rest != '/' && *rest != '\0')
+    const char *rest = page && path ? rest_of(path) : NULL;
+    if (!rest || (*rest != '/' && *rest != '\0'))
         return 0;
     if (strstr(rest, "/snap"))
         return FILE_SNAP;
@@ -123,8 +131,6 @@ static unsigned kind_at(int dir, const char *path) {
         return kind_of(path);
     return dir >= 0 && dir < MAX_FILES ? kinds[dir] : 0;
 }
-
-static unsigned kind_of_file(int fd) { return page && fd >= 0 && fd < MAX_FILES ? kinds[fd] : 0; }
 
 static int remember(int fd, unsigned kind) {
     if (fd >= 0 && fd < MAX_FILES)

@@ -33,6 +33,7 @@ use super::{Etcd, cluster_version, status::Error};
 use crate::{
     error::Rejected,
     machine::{BackupError, Exported, View},
+    pinned_dir,
     proto::etcdserverpb::SnapshotResponse,
     storage::{
         DiskSpace, bolt,
@@ -186,8 +187,9 @@ fn make(
     scratch: &Path,
     is_abandoned: &AtomicBool,
 ) -> Result<Exported, BackupError> {
+    let name = pinned_dir::with_names(&scratch.to_string_lossy());
     let file = tempfile::tempfile_in(scratch).map_err(|cause| {
-        let what = format!("create a file in {}", scratch.display());
+        let what = format!("create a file in {name}");
         BackupError::File(bolt::Error::Io(what, cause))
     })?;
     let mut check = |_| {
@@ -196,9 +198,8 @@ fn make(
         }
         match DiskSpace::of(scratch) {
             Some(space) if space.free < RESERVED_BYTES => Err(format!(
-                "the disk of {} has less than {} MiB left; free space on it, or ask another \
+                "the disk of {name} has less than {} MiB left; free space on it, or ask another \
                      member",
-                scratch.display(),
                 RESERVED_BYTES >> 20
             )),
             // If the free space is unknown, the write itself will fail on a full disk.

@@ -114,7 +114,7 @@ impl Surveyor {
                 }
             }
             Effect::ReadCopies => {
-                let dir = self.parts.config.node_dir();
+                let dir = self.parts.dir.clone();
                 let read =
                     tokio::task::spawn_blocking(move || replacement::read_copies(&dir)).await;
                 let copies = read.map_err(|cause| Fatal::storage("read the copies", cause))??;

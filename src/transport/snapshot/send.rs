@@ -27,6 +27,7 @@ use super::{
 };
 use crate::{
     error::Fatal,
+    pinned_dir,
     proto::{Identity, SnapshotFile, SnapshotHeader},
     storage::{
         rocks::{Image, Inspection},
@@ -298,7 +299,8 @@ fn list(dir: &Path) -> io::Result<Vec<FileId>> {
         let name = entry.file_name().into_string().ok().filter(|_| metadata.is_file());
         let Some(name) = name else {
             let path = entry.path();
-            return Err(io::Error::other(format!("{} is not a plain file", path.display())));
+            let name = pinned_dir::with_names(&path.to_string_lossy());
+            return Err(io::Error::other(format!("{name} is not a plain file")));
         };
         files.push(FileId::new(name, &metadata));
     }
@@ -359,7 +361,8 @@ impl ImageReader<'_> {
             let mut buffer = Vec::with_capacity(BUFFER_BYTES);
             let read = Read::take(&mut file, length).read_to_end(&mut buffer);
             if read.map_err(|cause| unread(path, cause))? as u64 != length {
-                return Err(SendError::Failed(format!("{} has become shorter", path.display())));
+                let name = pinned_dir::with_names(&path.to_string_lossy());
+                return Err(SendError::Failed(format!("{name} has become shorter")));
             }
             hash.update(&buffer);
             rest -= length;
