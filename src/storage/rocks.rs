@@ -49,7 +49,7 @@ use super::{
 };
 use crate::error::Fatal;
 use budget::{SCANNED_RECORD_BYTES, WorkingSet};
-use directory::{fatal, refuse_without_manifest, wal_bytes};
+use directory::{fatal, refuse_overwritten, refuse_without_manifest, wal_bytes};
 use lookup_pool::LookupPool;
 use merging::CompactionPolicy;
 use options::{database_options, family_options, late_options, look_up_options};
@@ -209,6 +209,9 @@ impl RocksEngine {
     pub fn open(dir: &Path, kind: Kind, budget: &Budget) -> Result<Self, Fatal> {
         create_directory(dir).map_err(|cause| fatal("create", dir, &cause.to_string()))?;
         refuse_without_manifest(dir)?;
+        if kind == Kind::Raft {
+            refuse_overwritten(dir)?;
+        }
         deferred_delete::go_on(dir);
         log_files::prepare(dir)?;
         let floor = Floor::default();

@@ -8,6 +8,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use super::log_files;
 use crate::error::Fatal;
 
 pub(super) use crate::storage::directory::fatal;
@@ -43,6 +44,33 @@ pub(super) fn refuse_without_manifest(dir: &Path) -> Result<(), Fatal> {
         }
     }
     Ok(())
+}
+
+/// Refuses a raft database whose `CURRENT` is older than its last opening. RocksDB would replay the
+/// newer write-ahead logs on the older tables, and delete the newer tables.
+///
+/// A crash can leave a manifest that is newer than the current one, but no options file after that
+/// manifest. `DBImpl::Open` numbers a new manifest above all files, makes it current, and only then
+/// writes the options. Those of a raft database never change while it is open.
+pub(super) fn refuse_overwritten(dir: &Path) -> Result<(), Fatal> {
+    let Some((current, _)) = log_files::manifest(dir)? else { return Ok(()) };
+    let opened = file_numbers(dir, "OPTIONS-").max().unwrap_or_default();
+    let manifests = Vec::from_iter(file_numbers(dir, "MANIFEST-"));
+    let has_newer = manifests.iter().any(|number| current < *number && *number < opened);
+    if has_newer && manifests.contains(&current) {
+        return Err(Fatal::corrupt(format!(
+            "a copy was written over other data in {} (to restore the copy, move the data directory \
+             away and copy again)",
+            dir.display()
+        )));
+    }
+    Ok(())
+}
+
+/// Returns the numbers of the files whose name is this prefix and a number.
+fn file_numbers(dir: &Path, prefix: &str) -> impl Iterator<Item = u64> {
+    let files = fs::read_dir(dir).into_iter().flatten().flatten();
+    files.filter_map(move |file| file.file_name().to_str()?.strip_prefix(prefix)?.parse().ok())
 }
 
 fn sync_parent(path: &Path) -> io::Result<()> {

@@ -113,7 +113,7 @@ fn is_intact(mut file: impl Read, number: u64) -> io::Result<bool> {
 }
 
 /// Returns the number and the path of the manifest in a directory.
-fn manifest(dir: &Path) -> Result<Option<(u64, PathBuf)>, Fatal> {
+pub(super) fn manifest(dir: &Path) -> Result<Option<(u64, PathBuf)>, Fatal> {
     let path = dir.join("CURRENT");
     check_regular(&path)?;
     // A new database has no such file, and RocksDB reports one that names no manifest.
