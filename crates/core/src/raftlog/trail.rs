@@ -46,26 +46,19 @@ impl LogEndMark {
         newest(path, recovered).map(drop)
     }
 
-    /// Opens the file, and creates it if it is missing. Checks that the log is not behind the
-    /// newest record.
+    /// Checks that the log is not behind the newest record, and continues that record in a new file.
+    /// The former file may be a hard link, whose other name belongs to a copy of the directory.
     pub(super) fn open(path: PathBuf, recovered: &Recovered) -> Result<Self, Fatal> {
-        let opened = |file: std::io::Result<File>| {
-            file.map_err(|e| Fatal::storage(format!("open {}", path.display()), e))
-        };
-        if let Some((number, last)) = newest(&path, recovered)? {
-            let file = opened(File::options().read(true).write(true).open(&path))?;
-            return Ok(Self { path, file, number, last });
-        }
+        let (term, index) = newest(&path, recovered)?.unwrap_or(position(recovered.last));
         // Creates the file atomically, with a length that never changes.
-        let (term, index) = position(recovered.last);
         let mut bytes = encode([0, term, index]);
         bytes.resize(PLACE_BYTES, 0);
         bytes.extend(encode([1, term, index]));
         let next = path.with_extension("next");
-        let created = create(&next, &bytes).and_then(|()| fs::rename(&next, &path));
-        created.map_err(|e| Fatal::storage(format!("write {}", path.display()), e))?;
+        let created =
+            create(&next, &bytes).and_then(|file| fs::rename(&next, &path).map(|()| file));
+        let file = created.map_err(|e| Fatal::storage(format!("write {}", path.display()), e))?;
         sync_directory(path.parent().unwrap_or_else(|| Path::new(".")))?;
-        let file = opened(File::options().read(true).write(true).open(&path))?;
         Ok(Self { path, file, number: 1, last: (term, index) })
     }
 
@@ -98,10 +91,11 @@ impl LogEndMark {
     }
 }
 
-fn create(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
+fn create(path: &Path, bytes: &[u8]) -> std::io::Result<File> {
     let mut file = File::create(path)?;
     file.write_all(bytes)?;
-    file.sync_all()
+    file.sync_all()?;
+    Ok(file)
 }
 
 fn position(last: LogPosition) -> Position {
@@ -123,9 +117,9 @@ fn decode(bytes: &[u8]) -> Option<[u64; NUMBERS]> {
     (bytes == encode(numbers)).then_some(numbers)
 }
 
-/// Returns the sequence number and position of the newest record, or `None` if there is no file.
+/// Returns the position of the newest record, or `None` if there is no file.
 /// Fails if the log is behind it.
-fn newest(path: &Path, recovered: &Recovered) -> Result<Option<(u64, Position)>, Fatal> {
+fn newest(path: &Path, recovered: &Recovered) -> Result<Option<Position>, Fatal> {
     let bytes = match fs::read(path) {
         Ok(bytes) => bytes,
         Err(e) if e.kind() == ErrorKind::NotFound => return Ok(None),
@@ -133,7 +127,7 @@ fn newest(path: &Path, recovered: &Recovered) -> Result<Option<(u64, Position)>,
     };
     let places = [0, PLACE_BYTES].map(|at| bytes.get(at..at + NOTE_BYTES));
     let notes = places.into_iter().flatten().filter_map(decode);
-    let Some([number, term, index]) = notes.max() else {
+    let Some([_, term, index]) = notes.max() else {
         return Err(Fatal::corrupt(format!("the watermark {} is damaged", path.display())));
     };
     let LogPosition { index: last_index, term: last_term } = recovered.last;
@@ -144,7 +138,7 @@ fn newest(path: &Path, recovered: &Recovered) -> Result<Option<(u64, Position)>,
             path.display()
         )));
     }
-    Ok(Some((number, (term, index))))
+    Ok(Some((term, index)))
 }
 
 #[cfg(test)]
