@@ -25,16 +25,17 @@ use std::{
 
 use parking_lot::Mutex;
 
+use super::member_dir::lock_database;
 use crate::{
     error::Fatal,
     pinned_dir,
     proto::LogPosition,
-    raftlog::{self, Recovered},
+    raftlog::{self, Recovered, Watermark},
     storage::{
         DiskSpace,
         own_files::{self, RAFT, SNAP},
         removal,
-        rocks::{Budget, Kind, RocksEngine, create_directory, sync_directory},
+        rocks::{Budget, Kind, RocksEngine, create_directory, probe, sync_directory},
         sums,
     },
     transport::snapshot,
@@ -116,8 +117,18 @@ impl DataDir {
         free_bytes(&self.root)
     }
 
+    /// Opens the raft database. RocksDB then deletes whatever follows a damaged record, so a log that
+    /// the watermark would refuse is refused first: it may be the only copy, or was only misread.
     pub fn open_raft(&self) -> Result<RocksEngine, Fatal> {
-        RocksEngine::open(&self.root.join(RAFT), Kind::Raft, &self.budget)
+        let dir = self.root.join(RAFT);
+        if probe::has_unread_tail(&dir) {
+            // The log of a running member would seem to be behind its watermark.
+            let _lock = lock_database(&self.root)?;
+            if let Some(Ok(log)) = probe::raft_database(&dir).map(|raft| Recovered::read(&raft)) {
+                Watermark::check(&self.watermark(), &log)?;
+            }
+        }
+        RocksEngine::open(&dir, Kind::Raft, &self.budget)
     }
 
     /// Opens the existing state database `name` at start. If it was received as a snapshot and

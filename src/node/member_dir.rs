@@ -46,7 +46,7 @@ use crate::{
     raftlog::{FOUNDING_POSITION, Recovered},
     storage::{
         own_files::{self, RAFT, SNAP, holds_member},
-        rocks::{Budget, Kind, RocksEngine},
+        rocks::{Budget, Kind, RocksEngine, probe},
     },
 };
 
@@ -59,6 +59,10 @@ const ETCD_DATABASE: &str = "snap/db";
 
 /// Stand-in for etcd's log, below `member`. No file of etcd has this sequence number.
 const WAL_STAND_IN: &str = "wal/ffffffffffffffff-0000000000000000.wal";
+
+/// Empty file in the log's stand-in, because some back-up programs leave out empty directories. That of
+/// the database stays empty, so that `tar` can put a restored file in its place and the start notices.
+const PLACEHOLDER: &str = ".keep";
 
 /// Name of etcd's database once it is converted. Moving it there commits the conversion.
 const IMPORTED: &str = "imported.db";
@@ -316,7 +320,9 @@ impl MemberDir {
         let Some(place) = places.iter().find(|dir| own_files::holds_log(dir)) else {
             return Ok(files);
         };
-        let raft = RocksEngine::open(&place.join(RAFT), Kind::Raft, &Budget::default())?;
+        // Reads without a change where it can, so that a damaged log stays as it is.
+        let open = || RocksEngine::open(&place.join(RAFT), Kind::Raft, &Budget::default());
+        let raft = probe::raft_database(&place.join(RAFT)).map_or_else(open, Ok)?;
         let live = Recovered::read(&raft)?.live_state.map(|name| self.root.join(name));
         let states = own_files::states(&self.root).map_err(|cause| self.unreadable(cause))?;
         files.retain(|path| !states.contains(path) || live.as_ref() == Some(path));
@@ -339,7 +345,7 @@ impl MemberDir {
     }
 
     /// Returns whether there are data without the stand-in for etcd's log. A script may have deleted it
-    /// to wipe the member. But some back-up programs leave out empty directories too, so the data stay.
+    /// to wipe the member. But a back-up program may have left it out too, so the data stay.
     pub fn has_lost_stand_in(&self) -> bool {
         is_filled(&self.data()) && !self.member().join(WAL_STAND_IN).exists()
     }
@@ -357,6 +363,16 @@ impl MemberDir {
     /// # Errors
     /// When the disk refuses, or when a script has copied a database into a stand-in.
     pub fn keep_etcd_out(&self) -> Result<(), Fatal> {
+        self.create_empty_stand_ins()?;
+        let placeholder = self.member().join(WAL_STAND_IN).join(PLACEHOLDER);
+        if placeholder.symlink_metadata().is_err() {
+            // The stand-in works without it, and may belong to another user.
+            let _stays_empty = Step::CreateFile(placeholder).run();
+        }
+        Ok(())
+    }
+
+    fn create_empty_stand_ins(&self) -> Result<(), Fatal> {
         let stand_in = self.member().join(ETCD_DATABASE);
         let entries = fs::read_dir(&stand_in).into_iter().flatten().flatten();
         let mut files = entries.filter(|entry| entry.metadata().is_ok_and(|it| it.len() > 0));
@@ -388,8 +404,10 @@ impl MemberDir {
             create_complete(&self.data(), |dir| {
                 // The stand-ins come first, or an etcd would found an empty store after a kill.
                 remove_on_failure(&self.stand_in_paths(), || {
+                    self.create_empty_stand_ins()?;
+                    let made = make(dir)?;
                     self.keep_etcd_out()?;
-                    make(dir)
+                    Ok(made)
                 })
             })
         })

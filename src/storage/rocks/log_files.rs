@@ -29,6 +29,9 @@ use crate::error::Fatal;
 /// Bytes of a log block. A record always begins at the start of a block (`db/log_format.h`).
 const BLOCK_BYTES: usize = 32 << 10;
 
+/// Content of a block that was never written.
+static ZEROS: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
+
 /// Bytes before the content of a record: checksum, length and type.
 const HEADER_BYTES: usize = 7;
 
@@ -69,6 +72,15 @@ pub(super) fn prepare(dir: &Path) -> Result<(), Fatal> {
 /// Returns whether RocksDB can safely read the log files in a directory without [`prepare`].
 pub(super) fn are_readable(dir: &Path) -> bool {
     check_manifest(dir).is_ok() && logs(dir).all(|(number, path)| check(&path, number) == Ok(None))
+}
+
+/// Returns whether a write-ahead log has more than zeros after its last replayable record. That is a
+/// torn write or damage, and opening the database deletes it.
+pub fn has_unread_tail(dir: &Path) -> bool {
+    logs(dir).filter(|(_, path)| path.is_file()).any(|(number, path)| {
+        let verdict = File::open(path).and_then(|file| scan(file, number));
+        matches!(verdict, Ok(Verdict::UnreadTail))
+    })
 }
 
 /// Checks that RocksDB gets to the end of the manifest in a directory.
@@ -135,7 +147,7 @@ fn check_regular(path: &Path) -> Result<(), Fatal> {
 fn check(path: &Path, number: u64) -> Result<Option<u64>, Fatal> {
     check_regular(path)?;
     match File::open(path).and_then(|file| scan(file, number)) {
-        Ok(Verdict::Readable) => Ok(None),
+        Ok(Verdict::Readable | Verdict::UnreadTail) => Ok(None),
         Ok(Verdict::CutAt(offset)) => Ok(Some(offset)),
         Ok(Verdict::DamagedAt(offset)) => Err(Fatal::corrupt(format!(
             "the record at byte {offset} of {} has an invalid type",
@@ -149,8 +161,10 @@ fn check(path: &Path, number: u64) -> Result<Option<u64>, Fatal> {
 
 /// Result of a scan of one file.
 enum Verdict {
-    /// RocksDB reads the file correctly, up to its end or its first damage.
+    /// RocksDB reads the file correctly, up to its end.
     Readable,
+    /// RocksDB reads the file correctly, up to bytes that are no intact record.
+    UnreadTail,
     /// RocksDB would replay records that do not follow those before this offset.
     CutAt(u64),
     /// RocksDB may never get past the record at this offset.
@@ -166,6 +180,7 @@ fn scan(mut file: impl Read, number: u64) -> io::Result<Verdict> {
     let mut zeros = None;
     // RocksDB replays nothing after damage, but it does read on at the next block.
     let mut is_replayed = true;
+    let mut skips_bytes = false;
     for begin in (0..).step_by(BLOCK_BYTES) {
         block.clear();
         file.by_ref().take(BLOCK_BYTES as u64).read_to_end(&mut block)?;
@@ -182,9 +197,10 @@ fn scan(mut file: impl Read, number: u64) -> io::Result<Verdict> {
                 Found::Padding => break,
                 Found::Zeros => {
                     zeros.get_or_insert(offset);
+                    skips_bytes |= block[at..] != ZEROS[at..block.len()];
                     break;
                 }
-                Found::Invalid if is_recycled => return Ok(Verdict::Readable),
+                Found::Invalid if is_recycled => return Ok(Verdict::UnreadTail),
                 Found::Invalid => {
                     is_replayed = false;
                     break;
@@ -206,7 +222,7 @@ fn scan(mut file: impl Read, number: u64) -> io::Result<Verdict> {
             break;
         }
     }
-    Ok(Verdict::Readable)
+    Ok(if is_replayed && !skips_bytes { Verdict::Readable } else { Verdict::UnreadTail })
 }
 
 /// How RocksDB interprets the bytes at which it expects the next record.
