@@ -1,6 +1,7 @@
 //! A program named `etcd`, with the flags and variables of real deployments.
 
 mod answers;
+mod copies;
 mod corners;
 mod deployments;
 mod directory;

@@ -56,7 +56,7 @@ async fn write_earlier_layout(site: &Site) {
 }
 
 /// Does what the manual advises for going back to the earlier layout.
-fn flatten(site: &Site) {
+pub fn flatten(site: &Site) {
     let root = site.place.path("m0.etcd");
     let data = root.join("member/metastore");
     for name in names(&data) {
