@@ -83,6 +83,13 @@ pub(super) fn data_of_other_founder(owner: &Member, in_flags: &str) -> Fatal {
     )
 }
 
+pub(super) fn at_url_of_other_founder(url: &str) -> String {
+    format!(
+        "the cluster is forming without this member: it answers at {url}, the URL of another founder, \
+         and not at its own; correct --name and --initial-advertise-peer-urls, or --listen-peer-urls"
+    )
+}
+
 pub(super) fn cluster_without_quorum(id: u64, witness: &Report) -> String {
     format!(
         "member {} has already been bootstrapped: {} belongs to an earlier founding, which has no \

@@ -48,6 +48,10 @@ impl Lifecycle {
         survey: &Survey,
         effects: &mut Vec<Effect>,
     ) {
+        // Taking part with a copy of another founder's flags would cost that founder its id.
+        if let Some(url) = self.taken_url(survey) {
+            return effects.push(Effect::Warn(advice::at_url_of_other_founder(&url)));
+        }
         if let Some(refusal) = self.check_older_copy(survey, effects) {
             return effects.push(Effect::Refuse(refusal));
         }
@@ -110,6 +114,25 @@ impl Lifecycle {
             ));
         }
         self.run(effects);
+    }
+
+    /// Returns another founder's URL at which this one answers, if it has no data and has not answered
+    /// at its own. A wildcard listener may answer at both, and a member behind NAT at neither.
+    pub(super) fn taken_url(&self, survey: &Survey) -> Option<String> {
+        let Plan::Majority(founders) = &self.options.plan else { return None };
+        let is_self = |url: &String| self.answers_at(url, survey);
+        if self.replicated.is_some() || self.own_urls().iter().any(is_self) {
+            return None;
+        }
+        let others = entries(&founders.members).filter(|entry| entry.id != self.options.id);
+        others.map(|entry| entry.url).find(is_self)
+    }
+
+    /// Returns whether the answer from a URL has this member's id and incarnation.
+    fn answers_at(&self, url: &str, survey: &Survey) -> bool {
+        let Some(Ok(Report { hello, .. })) = survey.answer(url) else { return false };
+        hello.member_id == self.options.id
+            && hello.incarnation == self.bootstrap.agreement().incarnation
     }
 
     /// Returns a real etcd with the founders' cluster id. Flags that list a grown cluster give another
@@ -264,9 +287,7 @@ impl Lifecycle {
         let listed = self.own_urls();
         let added = machine::member(host.members(), id).map_or("", |own| &own.peer_url);
         // The two may be names of one address, such as localhost and 127.0.0.1.
-        let found = survey.answer(added).and_then(Result::ok).map(|report| &report.hello);
-        let is_found = found.is_some_and(|it| (it.member_id, it.incarnation) == (id, incarnation));
-        if is_found || listed.iter().any(|url| url == added) {
+        if self.answers_at(added, survey) || listed.iter().any(|url| url == added) {
             return effects.push(Effect::AskToBind(url.to_owned(), incarnation));
         }
         self.misses += 1;

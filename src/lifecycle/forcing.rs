@@ -12,7 +12,7 @@ use crate::{
 impl Lifecycle {
     /// Returns whether a force is due. For a member that is alone already the flag means nothing,
     /// because it is often left on.
-    pub(super) fn needs_force(&self) -> bool {
+    pub fn needs_force(&self) -> bool {
         let is_alone = matches!(self.members(), [only] if only.id == self.options.id);
         let is_interrupted = self.marks.contains(&Mark::Forcing) && !mutant!(AbandonForce);
         let is_asked = self.options.force && self.replicated.is_some() && !self.runs;
@@ -26,7 +26,13 @@ impl Lifecycle {
         if self.members().is_empty() {
             return effects.push(Effect::Refuse(advice::force_without_data(id)));
         }
-        let peers = survey.running(Some(cluster_id));
+        // A stale member may know no present URL of the majority, which keeps calling it.
+        if self.awaits_callers {
+            return;
+        }
+        // The original of a copied disk has this id too, but takes part.
+        let is_self = |report: &Report| report.hello.member_id == id && report.has_withdrawn();
+        let peers = survey.running(Some(cluster_id)).filter(|report| !is_self(report));
         let mut working = peers.clone().filter(|peer| survey.has_quorum(peer, None));
         let is_own_side = |peer: &&Report| {
             (peer.fits(&own) && !peer.has_removed(id)) || mutant!(RefuseForceBesideRival)

@@ -202,8 +202,8 @@ impl Lifecycle {
             self.heal(survey, effects);
         }
         self.refusals = PeerStates::default();
-        // A caller may be the only way to the cluster of a member without data.
-        if !self.is_homeless() {
+        // A caller may be the only way to the cluster of a member without data, or with stale ones.
+        if !self.is_homeless() && !self.needs_force() {
             self.callers.clear();
         }
     }
@@ -257,6 +257,13 @@ impl Lifecycle {
         for report in survey.running(self.cluster_id().filter(|_| !self.heals())) {
             urls.extend(report.listed_urls());
         }
+        // A copy of a disk or of flags runs elsewhere, and its original may answer at the own URLs.
+        let own = self.own_urls();
+        if self.needs_force() || self.taken_url(survey).is_some() {
+            urls.extend(own);
+        } else {
+            urls.retain(|url| !own.contains(url));
+        }
         // A report can end this member. So in a cluster with TLS it must come with a certificate.
         let listed = match &self.options.applicant {
             Some(applicant) if self.is_homeless() => applicant.peer_urls.iter().cloned().collect(),
@@ -265,16 +272,15 @@ impl Lifecycle {
         if !listed.is_empty() && listed.iter().all(|url| is_https(url)) {
             urls.retain(|url| is_https(url));
         }
-        let own = self.own_urls();
-        let open = urls.into_iter().filter(|url| !own.contains(url) && !survey.has_asked(url));
-        open.take(survey.room()).collect()
+        urls.into_iter().filter(|url| !survey.has_asked(url)).take(survey.room()).collect()
     }
 
     /// Returns this member's answer to a survey.
     pub fn hello(&self) -> FoundingHello {
         let mut hello = self.bootstrap.hello();
         hello.lineage = self.lineage.to_string();
-        if self.withdrawal.is_some() || !self.marks.is_empty() {
+        // A member that awaits its force must complete no quorum, or a rival would yield to its side.
+        if self.withdrawal.is_some() || !self.marks.is_empty() || self.needs_force() {
             hello.incarnation = 0;
         }
         if self.wants_admission() {

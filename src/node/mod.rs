@@ -122,12 +122,7 @@ use data_dir::DataDir;
 use handle::{NodeState, Phase};
 use markers::Marker;
 use service::Service;
-use start::{
-    disk::Disk,
-    driver::Driver,
-    peer_port::PeerPort,
-    surveys::{FIRST_TIMEOUT, Surveyor},
-};
+use start::{disk::Disk, driver::Driver, peer_port::PeerPort, surveys::Surveyor};
 use tokens::Tokens;
 
 /// Maximum time that a shutdown waits for the leadership transfer.
@@ -356,7 +351,7 @@ impl Parts {
             self.serve_peers(sockets, &url, members.as_deref())?;
             // A member with data normally runs when its start returns.
             if members.is_some() {
-                surveyor.survey(FIRST_TIMEOUT).await?;
+                surveyor.survey_at_start().await?;
             }
         }
         let parts = Arc::clone(&self);

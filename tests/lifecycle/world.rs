@@ -369,6 +369,13 @@ impl World {
             surveys: 0,
         });
         self.deliver(at, Event::Started);
+        // As in the program, a start returns only after its force. The others call once meanwhile.
+        let process = self.machines[at].process.as_ref();
+        if process.is_some_and(|it| it.lifecycle.needs_force()) && self.caller_wait > 0 {
+            self.survey(at);
+            self.all().filter(|peer| *peer != at).for_each(|peer| self.survey(peer));
+            (1..self.caller_wait).for_each(|_| self.survey(at));
+        }
         self.survey(at);
     }
 

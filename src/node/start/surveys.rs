@@ -26,8 +26,8 @@ const FORMING_PAUSE: Duration = Duration::from_millis(100);
 /// member that missed a peer at its start asks again before it votes.
 const RUNNING_PAUSE: Duration = Duration::from_millis(500);
 
-/// Time for which a founder without data awaits callers. A member that misses a peer tries to open a
-/// stream to it at least once a second.
+/// Time for which a founder without data, or a force, awaits callers. A member that misses a peer tries
+/// to open a stream to it at least once a second.
 const CALLER_WAIT: Duration = Duration::from_millis(1500);
 
 /// Time within which a rival repeats its notice, even if dead members delay several rounds of its survey.
@@ -35,7 +35,7 @@ const NOTICE_PERIOD: Duration = Duration::from_secs(10);
 
 /// Maximum time for an answer to the first survey of a member with data. When all members start at
 /// once, the cluster must not wait for itself.
-pub const FIRST_TIMEOUT: Duration = Duration::from_secs(1);
+const FIRST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum time for an answer to any other survey.
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -46,6 +46,20 @@ pub(in crate::node) struct Surveyor {
 }
 
 impl Surveyor {
+    /// Makes the first survey of a member with data. A force is complete when this returns, because
+    /// scripts take its flag off as soon as the member answers.
+    pub async fn survey_at_start(&self) -> Result<(), Fatal> {
+        if self.parts.lifecycle.ask(Lifecycle::needs_force) {
+            slog::info!(
+                self.parts.logger,
+                "forcing a cluster in {CALLER_WAIT:?}, unless a majority runs"
+            );
+            sleep(CALLER_WAIT).await;
+            self.parts.lifecycle.handle(Event::CallersAwaited)?;
+        }
+        self.survey(FIRST_TIMEOUT).await
+    }
+
     /// Surveys the others whenever that may change something.
     pub async fn keep_surveying(&self) -> Result<(), Fatal> {
         let listens_since = Instant::now();
@@ -75,7 +89,7 @@ impl Surveyor {
     }
 
     /// Makes one survey, and carries out everything that follows from it.
-    pub async fn survey(&self, time_limit: Duration) -> Result<(), Fatal> {
+    async fn survey(&self, time_limit: Duration) -> Result<(), Fatal> {
         let mut survey = Survey::default();
         let mut urls = self.parts.lifecycle.ask(|lifecycle| lifecycle.to_ask(&survey));
         // A peer may be at another URL than the listed one.
