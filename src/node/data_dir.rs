@@ -121,14 +121,14 @@ impl DataDir {
     /// the watermark would refuse is refused first: it may be the only copy, or was only misread.
     pub fn open_raft(&self) -> Result<RocksEngine, Fatal> {
         let dir = self.root.join(RAFT);
-        if probe::has_unread_tail(&dir) {
+        RocksEngine::open_checked(&dir, Kind::Raft, &self.budget, || {
             // The log of a running member would seem to be behind its watermark.
             let _lock = lock_database(&self.root)?;
             if let Some(Ok(log)) = probe::raft_database(&dir).map(|raft| Recovered::read(&raft)) {
                 Watermark::check(&self.watermark(), &log)?;
             }
-        }
-        RocksEngine::open(&dir, Kind::Raft, &self.budget)
+            Ok(())
+        })
     }
 
     /// Opens the existing state database `name` at start. If it was received as a snapshot and

@@ -46,7 +46,7 @@ use crate::{
     raftlog::{FOUNDING_POSITION, Recovered},
     storage::{
         own_files::{self, RAFT, SNAP, holds_member},
-        rocks::{Budget, Kind, RocksEngine, probe},
+        rocks::{Budget, Kind, RocksEngine, prepare_logs, probe},
     },
 };
 
@@ -320,7 +320,8 @@ impl MemberDir {
         let Some(place) = places.iter().find(|dir| own_files::holds_log(dir)) else {
             return Ok(files);
         };
-        // Reads without a change where it can, so that a damaged log stays as it is.
+        // Opens the database read-only where it can, so that a damaged log keeps its records.
+        prepare_logs(&place.join(RAFT))?;
         let open = || RocksEngine::open(&place.join(RAFT), Kind::Raft, &Budget::default());
         let raft = probe::raft_database(&place.join(RAFT)).map_or_else(open, Ok)?;
         let live = Recovered::read(&raft)?.live_state.map(|name| self.root.join(name));

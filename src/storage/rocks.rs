@@ -61,6 +61,7 @@ pub use budget::Budget;
 pub use bulk_read::bulk_read;
 pub use directory::{create_directory, sync_directory, unshared_bytes};
 pub use image::{Image, Inspection};
+pub(crate) use log_files::prepare as prepare_logs;
 
 /// Key of the flush marker, the only key in RocksDB's default column family. Its value is a
 /// sequence number; all writes up to that number were made before the marker.
@@ -207,13 +208,27 @@ impl RocksEngine {
     /// written, when there is no space left, and when the existing files are damaged or have
     /// another layout.
     pub fn open(dir: &Path, kind: Kind, budget: &Budget) -> Result<Self, Fatal> {
+        Self::open_checked(dir, kind, budget, || Ok(()))
+    }
+
+    /// Like [`open`](Self::open), but first calls `check_loss` if RocksDB would delete a torn or
+    /// damaged tail of its log.
+    pub(crate) fn open_checked(
+        dir: &Path,
+        kind: Kind,
+        budget: &Budget,
+        check_loss: impl FnOnce() -> Result<(), Fatal>,
+    ) -> Result<Self, Fatal> {
         create_directory(dir).map_err(|cause| fatal("create", dir, &cause.to_string()))?;
         refuse_without_manifest(dir)?;
         if kind == Kind::Raft {
             refuse_overwritten(dir)?;
         }
         deferred_delete::go_on(dir);
-        log_files::prepare(dir)?;
+        let has_unread_tail = prepare_logs(dir)?;
+        if has_unread_tail {
+            check_loss()?;
+        }
         let floor = Floor::default();
         let families = kind.families().iter().map(|&family| {
             let options = family_options(family, kind, budget, &floor);

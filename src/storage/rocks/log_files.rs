@@ -8,7 +8,7 @@
 //! |---|---|---|
 //! | a header of a recyclable type in a file that is not recycled | reads it again for ever, before it looks at the checksum | refused as damage |
 //! | a record without a log number in a recycled WAL | replays it | cut off |
-//! | a header of zeros, and a new record at the start of a later block | skips to that record without an error | cut off |
+//! | a header of zeros, and a new record at the start of a later block | skips to that record without an error | turned into a header at which RocksDB stops |
 //!
 //! Earlier versions of metastore recycled WAL files. After the last record, such a file still
 //! contains bytes of its former use. A client's value among them can have the form of a record, and
@@ -18,6 +18,7 @@
 use std::{
     fs::{self, File},
     io::{self, Read},
+    os::unix::fs::FileExt as _,
     path::{Path, PathBuf},
 };
 
@@ -41,46 +42,57 @@ const NUMBER_BYTES: usize = 4;
 /// Record types that begin a write: a whole one, and its first fragment.
 const BEGINNING_TYPES: [u8; 2] = [1, 2];
 
-/// Makes the log files in a directory safe for RocksDB to read. Leaves the damage that RocksDB
-/// detects as it is.
+/// Header of an empty record with a wrong checksum.
+const INVALID_HEADER: [u8; HEADER_BYTES] = [0, 0, 0, 0, 0, 0, 1];
+
+/// Makes the log files in a directory safe for RocksDB to read, and keeps all their own records.
+///
+/// Returns whether one has more than zeros after its last replayable record. That is a torn write or
+/// damage, and opening the database deletes it.
 ///
 /// # Errors
-/// When a file has damage that RocksDB cannot get past, when it cannot be read or truncated, or when
+/// When a file has damage that RocksDB cannot get past, when it cannot be read or written, or when
 /// another process has the database open.
-pub(super) fn prepare(dir: &Path) -> Result<(), Fatal> {
+pub(crate) fn prepare(dir: &Path) -> Result<bool, Fatal> {
     check_manifest(dir)?;
+    let mut has_unread_tail = false;
     for (number, path) in logs(dir) {
-        if check(&path, number)?.is_none() {
-            continue;
+        let mut verdict = check(&path, number)?;
+        if !verdict.is_safe() {
+            repair(dir, &path, number)?;
+            // The first scan has not seen what follows a hole.
+            verdict = check(&path, number)?;
         }
-        // Takes the same lock as RocksDB (`LockOrUnlock` in `env/fs_posix.cc`), because its owner
-        // still writes to the log. Closing the file releases the lock, so it is taken only if
-        // needed.
-        let lock = File::options().write(true).create(true).truncate(false).open(dir.join("LOCK"));
-        let lock = lock.map_err(|cause| fatal("open", dir, &cause.to_string()))?;
-        fcntl_lock(&lock, FlockOperation::NonBlockingLockExclusive)
-            .map_err(|_| fatal("open", dir, "While lock file"))?;
-        if let Some(end) = check(&path, number)? {
-            let cut = File::options().write(true).open(&path);
-            let cut = cut.and_then(|log| log.set_len(end).and_then(|()| log.sync_all()));
-            cut.map_err(|cause| fatal("cut", &path, &cause.to_string()))?;
-        }
+        has_unread_tail |= matches!(verdict, Verdict::UnreadTail);
     }
-    Ok(())
+    Ok(has_unread_tail)
+}
+
+/// Makes RocksDB stop at the last record of a log that follows from those before it.
+fn repair(dir: &Path, path: &Path, number: u64) -> Result<(), Fatal> {
+    // Takes the same lock as RocksDB (`LockOrUnlock` in `env/fs_posix.cc`), because its owner
+    // still writes to the log. Closing the file releases the lock, so it is taken only if needed.
+    let lock = File::options().write(true).create(true).truncate(false).open(dir.join("LOCK"));
+    let lock = lock.map_err(|cause| fatal("open", dir, &cause.to_string()))?;
+    fcntl_lock(&lock, FlockOperation::NonBlockingLockExclusive)
+        .map_err(|_| fatal("open", dir, "While lock file"))?;
+    let verdict = check(path, number)?;
+    let write = |log: File| {
+        match verdict {
+            Verdict::ForeignAt(offset) => log.set_len(offset)?,
+            Verdict::HoleAt(offset) => log.write_all_at(&INVALID_HEADER, offset)?,
+            _ => {}
+        }
+        log.sync_all()
+    };
+    let written = File::options().write(true).open(path).and_then(write);
+    written.map_err(|cause| fatal("repair", path, &cause.to_string()))
 }
 
 /// Returns whether RocksDB can safely read the log files in a directory without [`prepare`].
 pub(super) fn are_readable(dir: &Path) -> bool {
-    check_manifest(dir).is_ok() && logs(dir).all(|(number, path)| check(&path, number) == Ok(None))
-}
-
-/// Returns whether a write-ahead log has more than zeros after its last replayable record. That is a
-/// torn write or damage, and opening the database deletes it.
-pub fn has_unread_tail(dir: &Path) -> bool {
-    logs(dir).filter(|(_, path)| path.is_file()).any(|(number, path)| {
-        let verdict = File::open(path).and_then(|file| scan(file, number));
-        matches!(verdict, Ok(Verdict::UnreadTail))
-    })
+    check_manifest(dir).is_ok()
+        && logs(dir).all(|(number, path)| check(&path, number).is_ok_and(Verdict::is_safe))
 }
 
 /// Checks that RocksDB gets to the end of the manifest in a directory.
@@ -143,32 +155,40 @@ fn check_regular(path: &Path) -> Result<(), Fatal> {
     Ok(())
 }
 
-/// Returns the offset at which a file has to be cut, if there is one.
-fn check(path: &Path, number: u64) -> Result<Option<u64>, Fatal> {
+/// Scans a file, and refuses damage that RocksDB cannot get past.
+fn check(path: &Path, number: u64) -> Result<Verdict, Fatal> {
     check_regular(path)?;
     match File::open(path).and_then(|file| scan(file, number)) {
-        Ok(Verdict::Readable | Verdict::UnreadTail) => Ok(None),
-        Ok(Verdict::CutAt(offset)) => Ok(Some(offset)),
         Ok(Verdict::DamagedAt(offset)) => Err(Fatal::corrupt(format!(
             "the record at byte {offset} of {} has an invalid type",
             path.display()
         ))),
+        Ok(verdict) => Ok(verdict),
         // Another process is using the database, and has deleted the file.
-        Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(Verdict::Readable),
         Err(cause) => Err(fatal("read", path, &cause.to_string())),
     }
 }
 
 /// Result of a scan of one file.
+#[derive(Clone, Copy)]
 enum Verdict {
     /// RocksDB reads the file correctly, up to its end.
     Readable,
     /// RocksDB reads the file correctly, up to bytes that are no intact record.
     UnreadTail,
-    /// RocksDB would replay records that do not follow those before this offset.
-    CutAt(u64),
+    /// RocksDB would replay bytes from the former use of a recycled file, which begin at this offset.
+    ForeignAt(u64),
+    /// RocksDB would skip the zeros at this offset, and replay later records.
+    HoleAt(u64),
     /// RocksDB may never get past the record at this offset.
     DamagedAt(u64),
+}
+
+impl Verdict {
+    fn is_safe(self) -> bool {
+        matches!(self, Self::Readable | Self::UnreadTail)
+    }
 }
 
 /// Follows RocksDB's reader through a file.
@@ -207,11 +227,11 @@ fn scan(mut file: impl Read, number: u64) -> io::Result<Verdict> {
                 }
             }
             if is_recycled && !is_numbered(kind) {
-                return Ok(Verdict::CutAt(offset));
+                return Ok(Verdict::ForeignAt(offset));
             }
             match zeros.take() {
                 Some(end) if is_replayed && BEGINNING_TYPES.contains(&kind) => {
-                    return Ok(Verdict::CutAt(end));
+                    return Ok(Verdict::HoleAt(end));
                 }
                 // RocksDB reports a fragment that lacks its beginning.
                 Some(_) => is_replayed = false,

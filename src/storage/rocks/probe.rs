@@ -12,8 +12,6 @@ use crate::{
     storage::{Family, Floor, keys},
 };
 
-pub use log_files::has_unread_tail;
-
 /// Returns the names of a database's column families. Reads only the manifest.
 ///
 /// # Errors

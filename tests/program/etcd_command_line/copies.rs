@@ -127,3 +127,16 @@ async fn a_refused_start_leaves_a_damaged_log_as_it_is() {
     fs::write(&path, intact).expect("repair the log");
     assert_serves(&site, "m0.etcd", "last").await;
 }
+
+#[tokio::test]
+async fn the_move_from_the_earlier_layout_keeps_the_records_behind_a_hole() {
+    let site = Site::new();
+    start_and_put(&site, "value").await.terminate().await;
+    let path = site.place.path(shell(&site, "ls m0.etcd/member/metastore/raft/*.log").trim());
+    let records = fs::read(&path).expect("read the log");
+    // RocksDB would skip a whole block of zeros.
+    fs::write(&path, [vec![0; 32 << 10], records.clone()].concat()).expect("damage the log");
+    flatten(&site);
+    site.refuses(0, &[], "behind its own watermark").await;
+    assert!(fs::read(&path).is_ok_and(|left| left.ends_with(&records)), "the records are gone");
+}

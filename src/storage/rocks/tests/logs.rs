@@ -392,9 +392,22 @@ fn a_header_of_zeros_leaves_no_hole_in_the_log() {
     let (_dir, log) = logged(&[10, 1000, 10]);
     let third = record_offsets(&fs::read(log).unwrap())[2];
     // The second write fills its block, so that the third begins the next one.
-    let (_dir, log) = logged(&[10, 1000 + BLOCK - third - 1, 10]);
+    let (dir, log) = logged(&[10, 1000 + BLOCK - third - 1, 10]);
     let mut damaged = fs::read(&log).unwrap();
     let [_, second, BLOCK] = record_offsets(&damaged)[..] else { panic!("another layout") };
     damaged[second..second + HEADER].fill(0);
     assert_eq!(open_damaged(&log, &damaged), Some(vec![10]));
+
+    // A start that refuses the loss keeps the records behind the hole, also when it is repeated.
+    fs::write(&log, &damaged).unwrap();
+    for _ in 0..2 {
+        let refuse = || Err(Fatal::corrupt("synced writes are missing"));
+        let opened = RocksEngine::open_checked(dir.path(), Kind::Raft, &Budget::default(), refuse);
+        assert_eq!(opened.map(drop), refuse());
+        assert!(fs::read(&log).unwrap().ends_with(&damaged[second + HEADER..]));
+    }
+
+    // RocksDB reads on behind the hole, where it would spin on a recyclable type.
+    damaged.extend([0, 0, 0, 0, 0, 0, 5, 0, 0, 0, 0]);
+    assert_eq!(open_damaged(&log, &damaged), None);
 }
