@@ -237,6 +237,13 @@ pub(super) fn force_beside_quorum(member: &Report) -> Fatal {
     )
 }
 
+pub(super) fn awaiting_other_force(member: &Report) -> String {
+    format!(
+        "waiting for {}, which has --force-new-cluster too; each will make a cluster of its own",
+        place(member)
+    )
+}
+
 pub(super) fn force_without_data(id: u64) -> Fatal {
     Fatal::new(
         format!("member {} has not received the cluster's data yet", name(id)),

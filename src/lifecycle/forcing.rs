@@ -2,6 +2,10 @@
 //!
 //! The forced cluster keeps its ids and gets new [`Forks`]. So the former members are its rivals,
 //! not members that its log has removed: they stop, keep their data, and can be forced in turn.
+//!
+//! Forces that overlap take turns, by the one-bit mutual exclusion of Burns and Lamport. A member goes
+//! ahead only if it has reported a *claim* for a whole survey, and found no other. So of two that reach
+//! each other, the later one sees the forced cluster of the first, and takes another cluster id.
 
 use super::{Effect, Forks, Lifecycle, Mark, Report, Survey, advice, entries};
 use crate::{
@@ -17,6 +21,25 @@ impl Lifecycle {
         let is_interrupted = self.marks.contains(&Mark::Forcing) && !mutant!(AbandonForce);
         let is_asked = self.options.force && self.replicated.is_some() && !self.runs;
         is_asked && (!is_alone || is_interrupted)
+    }
+
+    /// Returns whether this member claims the turn to force. That changes only between its surveys.
+    pub(super) fn claims_turn(&self) -> bool {
+        self.needs_force() && !self.awaits_callers && !self.defers_force
+    }
+
+    /// Returns whether the turn is this member's. Defers to a claim of higher rank, so that one remains.
+    fn take_turn(&mut self, own: &Report, survey: &Survey, effects: &mut Vec<Effect>) -> bool {
+        let has_claimed = self.claims_turn();
+        let rank = |peer: &Report| (peer.hello.applied_index, peer.hello.force_claim);
+        let own_rank = (own.hello.applied_index, self.ticket);
+        let is_claimant = |peer: &&Report| ![0, self.ticket].contains(&peer.hello.force_claim);
+        let claimants = survey.running(self.cluster_id()).filter(is_claimant);
+        let highest = claimants.max_by_key(|peer| rank(peer));
+        self.defers_force = highest.is_some_and(|peer| rank(peer) > own_rank);
+        effects.extend(highest.map(|peer| Effect::Wait(advice::awaiting_other_force(peer))));
+        // A claimant of lower rank may have asked before this claim began, and then it goes ahead.
+        has_claimed && mutant!(OvertakeLowerClaim, highest.is_none(), !self.defers_force)
     }
 
     /// Forces a cluster, unless the member's own side works.
@@ -39,6 +62,9 @@ impl Lifecycle {
         };
         if let Some(peer) = working.clone().find(is_own_side) {
             return effects.push(Effect::Refuse(advice::force_beside_quorum(peer)));
+        }
+        if !self.take_turn(&own, survey, effects) {
+            return;
         }
 
         // A rival that works keeps the cluster id, so that reading a copy never stops a cluster in

@@ -94,6 +94,8 @@ pub struct Lifecycle {
     callers: BTreeSet<String>,
     /// Whether [`Event::CallersAwaited`] is still to come.
     awaits_callers: bool,
+    /// Whether this member lets another one force first.
+    defers_force: bool,
     /// Reason why this member takes no part for the rest of this start. Its cause need not stay in
     /// sight: the only witness of a lost disk may be down for a moment.
     withdrawal: Option<String>,
@@ -106,7 +108,7 @@ pub struct Lifecycle {
     sees_cluster: bool,
     /// Data that are set aside; `None` until this member is about to add to them.
     copies: Option<Vec<SetAsideCopy>>,
-    /// Random number by which a leader recognizes this process at its URL.
+    /// Random number by which others recognize this process at its URL.
     ticket: u64,
     /// Whether the data are an older copy, or those of a removed member that is to come back.
     is_outdated: bool,
@@ -139,6 +141,7 @@ impl Lifecycle {
             misses: 0,
             callers: BTreeSet::new(),
             awaits_callers: true,
+            defers_force: false,
             withdrawal: None,
             rivalry: None,
             notice: None,
@@ -285,6 +288,9 @@ impl Lifecycle {
         }
         if self.wants_admission() {
             hello.ticket = self.ticket;
+        }
+        if self.claims_turn() {
+            hello.force_claim = self.ticket;
         }
         if let Some(founders) = self.founders() {
             hello.members = Some(founders);

@@ -11,6 +11,7 @@ mod healing;
 mod misplaced;
 mod older_copies;
 mod one_way;
+mod overlapping_forces;
 mod raft;
 mod rules;
 mod walks;

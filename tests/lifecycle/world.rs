@@ -349,8 +349,8 @@ impl World {
         lifecycle
     }
 
-    /// Starts a process with the machine's flags. A running one is killed first.
-    pub fn start(&mut self, at: usize) {
+    /// Starts a process with the machine's flags, up to its first survey. Kills a running one first.
+    pub fn launch(&mut self, at: usize) {
         let seed = self.serial() << 32;
         let machine = &mut self.machines[at];
         machine.has_crashed = false;
@@ -369,6 +369,11 @@ impl World {
             surveys: 0,
         });
         self.deliver(at, Event::Started);
+    }
+
+    /// Launches a process, and lets it make its first survey.
+    pub fn start(&mut self, at: usize) {
+        self.launch(at);
         // As in the program, a start returns only after its force. The others call once meanwhile.
         let process = self.machines[at].process.as_ref();
         if process.is_some_and(|it| it.lifecycle.needs_force()) && self.caller_wait > 0 {
@@ -382,7 +387,6 @@ impl World {
     /// Lets a process make a survey, if it runs.
     pub fn survey(&mut self, at: usize) {
         let Some(process) = &self.machines[at].process else { return };
-        let caller = self.data(at).filter(|_| process.runs).map(|data| data.identity.cluster_id);
         if process.surveys == self.caller_wait {
             self.deliver(at, Event::CallersAwaited);
         }
@@ -401,22 +405,27 @@ impl World {
             if urls.is_empty() {
                 return self.deliver(at, Event::Surveyed(survey));
             }
-            for peer_url in urls {
-                let peer = machine_at(&peer_url);
-                let mut answer = Err(Unanswered { why: "down".to_owned(), is_stranger: false });
-                if self.reaches_etcd(at, peer) {
-                    answer = Ok(Report::of_etcd(&peer_url, self.imported.clone()));
-                } else if self.reaches(at, peer) {
-                    if let Some(cluster_id) = caller {
-                        self.deliver(peer, Event::Called(cluster_id, url(at)));
-                    }
-                    let mut hello = self.lifecycle(peer).hello();
-                    hello.is_leader = self.may_lead(peer);
-                    answer = Ok(Report::new(hello, Some(self.lifecycle(peer).list())));
-                }
-                survey.add(peer_url, answer);
-            }
+            urls.into_iter().for_each(|peer_url| self.ask(at, peer_url, &mut survey));
         }
+    }
+
+    /// Adds the answer from one URL to the survey of a process.
+    pub fn ask(&mut self, at: usize, peer_url: String, survey: &mut Survey) {
+        let runs = self.process_mut(at).runs;
+        let caller = self.data(at).filter(|_| runs).map(|data| data.identity.cluster_id);
+        let peer = machine_at(&peer_url);
+        let mut answer = Err(Unanswered { why: "down".to_owned(), is_stranger: false });
+        if self.reaches_etcd(at, peer) {
+            answer = Ok(Report::of_etcd(&peer_url, self.imported.clone()));
+        } else if self.reaches(at, peer) {
+            if let Some(cluster_id) = caller {
+                self.deliver(peer, Event::Called(cluster_id, url(at)));
+            }
+            let mut hello = self.lifecycle(peer).hello();
+            hello.is_leader = self.may_lead(peer);
+            answer = Ok(Report::new(hello, Some(self.lifecycle(peer).list())));
+        }
+        survey.add(peer_url, answer);
     }
 
     pub fn deliver(&mut self, at: usize, event: Event) {

@@ -106,6 +106,7 @@ enum Check {
     OlderCopies,
     BesideEtcd,
     OneWay,
+    OverlappingForces,
     Healing,
     MachineModel,
     MachineScripts,
@@ -122,12 +123,13 @@ enum Check {
 }
 
 impl Check {
-    const ALL: [Self; 18] = [
+    const ALL: [Self; 19] = [
         Self::Simulator,
         Self::Lifecycle,
         Self::OlderCopies,
         Self::BesideEtcd,
         Self::OneWay,
+        Self::OverlappingForces,
         Self::Healing,
         Self::MachineModel,
         Self::MachineScripts,
@@ -151,6 +153,7 @@ impl Check {
             Self::OlderCopies => "lifecycle::older_copies::",
             Self::BesideEtcd => "lifecycle::beside_etcd::the_rules_hold_for_every_mix_with",
             Self::OneWay => "lifecycle::one_way::a_forced_side_without_a_quorum",
+            Self::OverlappingForces => "lifecycle::overlapping_forces::one_force_keeps",
             Self::Healing => "lifecycle::healing::",
             Self::MachineModel => "machine_model::the_state_machine_in_memory_matches_the_model",
             Self::MachineScripts => "machine_scripts::",
@@ -174,6 +177,7 @@ impl Check {
             Self::OlderCopies => "older_copies",
             Self::BesideEtcd => "beside_etcd",
             Self::OneWay => "one_way",
+            Self::OverlappingForces => "overlapping_forces",
             Self::Healing => "healing",
             Self::MachineModel => "machine_model",
             Self::MachineScripts => "machine_scripts",
@@ -220,6 +224,7 @@ impl Check {
             Mutant::IgnoreOtherHistory | Mutant::DeleteOnlyCopy => Self::OlderCopies,
             Mutant::IgnoreEtcd => Self::BesideEtcd,
             Mutant::NotifyWithoutQuorum => Self::OneWay,
+            Mutant::OvertakeLowerClaim => Self::OverlappingForces,
             Mutant::KeepLostIdentity
             | Mutant::DisplaceRunningMember
             | Mutant::ReplaceWithoutQuorum

@@ -144,6 +144,8 @@ mutants! {
     RefuseForceBesideRival,
     /// A force that was interrupted after it stored its members is taken for a flag left on.
     AbandonForce,
+    /// A force goes ahead before an overlapping one of lower rank has deferred to it.
+    OvertakeLowerClaim,
     /// A joining member takes the binding from its own interrupted start for another's.
     DisownBinding,
     /// Members whose term histories have diverged count as one side.

@@ -57,7 +57,13 @@ impl Surveyor {
             sleep(CALLER_WAIT).await;
             self.parts.lifecycle.handle(Event::CallersAwaited)?;
         }
-        self.survey(FIRST_TIMEOUT).await
+        self.survey(FIRST_TIMEOUT).await?;
+        // Another force may have the turn.
+        while self.parts.lifecycle.ask(Lifecycle::needs_force) {
+            sleep(FORMING_PAUSE).await;
+            self.survey(TIMEOUT).await?;
+        }
+        Ok(())
     }
 
     /// Surveys the others whenever that may change something.

@@ -1,6 +1,6 @@
 //! Starts that could give one cluster two histories.
 
-use std::fs;
+use std::{fs, net::TcpListener};
 
 use metastore::{
     machine::command,
@@ -360,4 +360,24 @@ async fn a_released_directory_of_a_member_opens_with_its_id_and_its_keys() {
     let _member = site.serve(0, &[FORCE]).await;
     assert_eq!(site.endpoint(0).get("key").await.as_deref(), Some("value"));
     assert_eq!(site.members(0).await[0]["ID"], 0xbdae_9bbc_11dd_390d_u64.to_string());
+}
+
+#[tokio::test]
+async fn only_one_of_two_forces_at_once_keeps_the_cluster_id() {
+    let site = Site::new();
+    let founders = found(&site, [0, 1], "value").await;
+    let cluster_id = async |member| {
+        site.call(member, "maintenance/status", json!({})).await["header"]["cluster_id"].take()
+    };
+    let former_id = cluster_id(0).await;
+    drop(founders);
+
+    // A peer that never answers prolongs both surveys, so that they overlap.
+    let _silent = TcpListener::bind(site.peer_url(2).trim_start_matches("http://")).expect("bind");
+    let _forced = [0, 1].map(|member| site.start(member, &[FORCE]));
+    for member in [0, 1] {
+        serves(&site, member, "value").await;
+    }
+    let ids = [cluster_id(0).await, cluster_id(1).await];
+    assert!(ids.contains(&former_id) && ids[0] != ids[1], "{former_id} became {ids:?}");
 }

@@ -1,0 +1,92 @@
+//! Starts with `--force-new-cluster` that overlap. Other members act between any two questions of a survey.
+
+use metastore::lifecycle::{Event, Survey};
+use rand::{RngExt as _, SeedableRng as _, seq::IndexedRandom as _};
+use rand_chacha::ChaCha8Rng;
+
+use super::{SHAPES, actions::Action, empty, grown, healing, setting, world::World};
+
+/// More turns than overlapping forces need to end.
+const MAX_TURNS: usize = 1_000;
+
+/// Lets a machine ask one URL, or decide once it has asked all.
+fn step(world: &mut World, at: usize, survey: &mut Survey) {
+    match world.lifecycle(at).to_ask(survey).pop_first() {
+        Some(url) => world.ask(at, url, survey),
+        None => world.deliver(at, Event::Surveyed(std::mem::take(survey))),
+    }
+}
+
+fn launch_with_flag(world: &mut World, at: usize) {
+    world.machines[at].flags.force = true;
+    world.launch(at);
+    world.deliver(at, Event::CallersAwaited);
+}
+
+/// Launches those of the `forcers` that are down, and interleaves all until no force is pending.
+fn interleave(world: &mut World, forcers: &[usize], dice: &mut ChaCha8Rng) {
+    let mut surveys = vec![Survey::default(); world.machines.len()];
+    let mut pending = forcers.to_vec();
+    for _ in 0..MAX_TURNS {
+        let Some(&at) = pending.choose(dice) else { return };
+        if world.machines[at].process.is_none() {
+            launch_with_flag(world, at);
+        }
+        for _ in 0..dice.random_range(0..6) {
+            step(world, at, &mut surveys[at]);
+            if !world.lifecycle(at).needs_force() {
+                pending.retain(|other| *other != at);
+                break;
+            }
+        }
+    }
+    panic!("{pending:?} wait for each other");
+}
+
+/// Returns the machines that acknowledge writes under a cluster id.
+fn serving(world: &World, cluster_id: u64) -> Vec<usize> {
+    let has_id =
+        |at: &usize| world.data(*at).is_some_and(|it| it.identity.cluster_id == cluster_id);
+    world.all().filter(has_id).filter(|at| world.serves(*at)).collect()
+}
+
+fn stop_all(world: &mut World) {
+    world.machines.iter_mut().for_each(|machine| machine.process = None);
+}
+
+#[test]
+fn one_force_keeps_the_cluster_id_in_any_order() {
+    let shapes = SHAPES.map(empty).into_iter().chain(healing::SHAPES.map(healing::healing));
+    let clusters: Vec<_> = shapes.map(grown).collect();
+    for seed in 0..setting("LIFECYCLE_WALKS", 2_000) {
+        let mut dice = ChaCha8Rng::seed_from_u64(seed);
+        let mut world = clusters.choose(&mut dice).expect("a cluster").clone();
+        let cluster_id = world.data_mut(0).identity.cluster_id;
+        // The log of one member ends earlier.
+        world.act(Action::Stop, dice.random_range(world.all()));
+        world.settle();
+        stop_all(&mut world);
+
+        let forcers = Vec::from_iter(0..dice.random_range(2..=world.machines.len()));
+        interleave(&mut world, &forcers, &mut dice);
+        let winners = serving(&world, cluster_id);
+        assert_eq!(winners.len(), 1, "rule 1, seed {seed}: {winners:?} acknowledge writes");
+        world.settle();
+        assert!(forcers.iter().all(|at| world.serves(*at)), "rule 4, seed {seed}");
+        world.check();
+    }
+}
+
+#[test]
+fn a_force_that_still_awaits_callers_delays_no_other() {
+    for (first, second) in [(0, 1), (1, 0)] {
+        let mut world = grown(empty((3, 3, false)));
+        stop_all(&mut world);
+        world.machines[second].flags.force = true;
+        world.launch(second);
+        world.act(Action::Force, first);
+        assert!(world.serves(first));
+        world.settle();
+        assert_eq!(serving(&world, world.founders.cluster_id), [first]);
+    }
+}
