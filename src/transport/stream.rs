@@ -208,7 +208,7 @@ impl Lane {
         urls.extend(self.context.directory.peer_urls(self.peer));
         let mut has_restarted = false;
         while let Some(url) = urls.pop_front() {
-            match self.connect(&url).await {
+            match self.connect(&url, None).await {
                 Ok((frames, response)) => return Some((url, frames, response)),
                 Err(failure) => self.refused(&url, &failure),
             }
@@ -235,7 +235,13 @@ impl Lane {
 
     /// Opens the stream. Sends nothing before the peer has accepted it. Otherwise a refusal could
     /// be lost, because the connection is still being written to.
-    async fn connect(&mut self, url: &str) -> Result<(mpsc::Sender<Bytes>, Response), CallError> {
+    ///
+    /// Takes a new connection, unless it is given the pool of the last stream.
+    async fn connect(
+        &mut self,
+        url: &str,
+        last_pool: Option<Client>,
+    ) -> Result<(mpsc::Sender<Bytes>, Response), CallError> {
         let (frames, batches) = mpsc::channel::<Bytes>(BATCHES);
         let batches = stream::unfold(batches, |mut batches| async move {
             batches.recv().await.map(|batch| (Ok::<_, Infallible>(batch), batches))
@@ -244,7 +250,6 @@ impl Lane {
         let identity = context.directory.identity();
         let (mut request, lapse) =
             context.client.lasting_stream(url, self.kind.path(), identity, self.peer)?;
-        self.lapse = lapse;
         self.presented = context.directory.lineage();
         if let Some(lineage) = self.presented.as_deref() {
             request = request.header(headers::LINEAGE, lineage);
@@ -254,7 +259,12 @@ impl Lane {
         let request = request.header(headers::TO_URL, url);
         let request = headers::with_durable_state(request, &context.directory.durable_state());
         let request = headers::with_urls(request, context.directory.announced_urls());
-        let (pool, request) = request.body(Body::wrap_stream(batches)).build_split();
+        let (new_pool, request) = request.body(Body::wrap_stream(batches)).build_split();
+        // The signal belongs to its pool.
+        if last_pool.is_none() {
+            self.lapse = lapse;
+        }
+        let pool = last_pool.unwrap_or(new_pool);
         let request = request.map_err(|error| client::call_error(&error))?;
         let exchange = async {
             let response = pool.execute(request).await.map_err(|error| {
@@ -275,6 +285,19 @@ impl Lane {
         Ok((frames, response))
     }
 
+    /// Opens the stream again, on its connection if that is still there. Every join leads here on all
+    /// members at once, and must not cost the quorum where only new connections fail.
+    ///
+    /// hyper dials if the connection is not back in its pool yet, and takes the one that is ready first
+    /// (`Client::one_connection_for` in hyper-util).
+    async fn reopen(&mut self, url: &str) -> Result<(mpsc::Sender<Bytes>, Response), CallError> {
+        match self.connect(url, self.pool.clone()).await {
+            // That pool may need DNS to dial, whereas a new one has the pinned address.
+            Err(CallError::NotConnected(_)) => self.connect(url, None).await,
+            outcome => outcome,
+        }
+    }
+
     /// Feeds the stream, and opens it again without a loss whenever the lineage has grown.
     async fn serve(
         &mut self,
@@ -291,7 +314,7 @@ impl Lane {
                 Ended::LineageGrew => {}
                 ended => return ended,
             }
-            (frames, response) = match self.connect(url).await {
+            (frames, response) = match self.reopen(url).await {
                 Ok(opened) => opened,
                 Err(failure) => return Ended::Broke(failure.to_string()),
             };

@@ -135,3 +135,25 @@ async fn an_idle_stream_presents_a_grown_lineage_before_an_election_needs_it() {
     let is_presented = async || two.service.lineages.lock().last().cloned();
     assert_eq!(eventually("a new stream", is_presented).await, "grown");
 }
+
+/// Every join makes the lineage grow, and a firewall or a wrong certificate may bar new connections.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_grown_lineage_is_presented_on_the_open_connection() {
+    let (_, two) = pair();
+    let (url, connections) = counting_proxy(&two);
+    let (listener, _, own_url) = free_port();
+    let one = Node::start(1, listener, &members(&[(1, &own_url), (2, &url)], &[]));
+    let _outboxes = one.outboxes();
+    let are_open = async || (one.directory.traffic(2).streams.get() == 2).then_some(());
+    eventually("both streams", are_open).await;
+    // The pool may dial while the connection is still on its way back.
+    eventually("a lineage without a new connection", async || {
+        let before = connections.load(Ordering::SeqCst);
+        let lineage = before.to_string();
+        one.directory.set_lineage(lineage.clone());
+        let presented = || two.service.lineages.lock().iter().filter(|it| **it == lineage).count();
+        eventually("the lineage on both streams", async || (presented() >= 2).then_some(())).await;
+        (connections.load(Ordering::SeqCst) == before).then_some(())
+    })
+    .await;
+}
