@@ -20,6 +20,11 @@ const KEEP: &str = "keep its data directory, which may hold writes that the othe
 /// Ways to continue from a single member.
 const RECOVER: &str = "restore its snapshot, or start it once with --force-new-cluster";
 
+/// Reason why a cluster binds no joining member.
+pub(super) const JOIN_NEEDS_QUORUM: &str = "it has no quorum at the moment, and this member counts \
+    only once it has joined; start the members that are down, or if they are lost, start the one with \
+    the newest data once with --force-new-cluster, and add this member again";
+
 /// Returns an id as its users write it: in hexadecimal if it was derived as in etcd.
 pub(super) fn name(id: u64) -> String {
     if id > u64::from(u32::MAX) { format!("{id:x}") } else { id.to_string() }

@@ -306,7 +306,7 @@ impl Lifecycle {
     ) {
         let members = answer.and_then(|response| match (response.refusal(), response.members) {
             (Refusal::None, Some(members)) if members.cluster_id != 0 => Ok(members),
-            (Refusal::Unavailable, _) => Err("it has no quorum at the moment".to_owned()),
+            (Refusal::Unavailable, _) => Err(advice::JOIN_NEEDS_QUORUM.to_owned()),
             (refusal, _) => Err(format!("it answers {}", refusal.as_str_name())),
         });
         match members {
