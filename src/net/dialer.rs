@@ -1,9 +1,19 @@
 //! HTTP client for peer URLs of all schemes: http, https, unix and unixs.
 
-use std::{collections::HashMap, fmt, net::SocketAddr, sync::Arc};
+use std::{
+    collections::HashMap,
+    fmt,
+    net::SocketAddr,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use parking_lot::Mutex;
 use reqwest::{Client, ClientBuilder, Method, RequestBuilder};
+use tower::{BoxError, util::MapFutureLayer};
 
 use super::{
     resolver::{Lookups, Resolver},
@@ -16,6 +26,9 @@ const ROUTES: &str = "/raft/";
 
 /// Maximum number of cached pools, far more than a cluster has members.
 const MAX_POOLS: usize = 64;
+
+/// Time for a connection to return to its pool after the end of an answer.
+const RETURN_WAIT: Duration = Duration::from_millis(50);
 
 /// HTTP client for peers. Clones share their connections.
 #[derive(Clone)]
@@ -110,17 +123,19 @@ impl Dialer {
     }
 
     /// Like [`request`](Self::request), for a POST that may last long, on a connection of its own.
-    /// The caller drops it when the peer's certificate lapses.
+    /// The caller drops it when the peer's certificate lapses. The request's client can send a later
+    /// request on that connection, and never opens another.
     pub(crate) fn post_lasting(
         &self,
         url: String,
         address: Option<SocketAddr>,
     ) -> reqwest::Result<(RequestBuilder, Lapse)> {
-        let (pool, url) = match destination(&url, address) {
-            Some((destination, url)) => (self.new_pool(Some(&destination))?, url),
-            None => (self.new_pool(None)?, url),
-        };
-        Ok((pool.client.post(url), pool.lapse))
+        let (destination, url_there) = destination(&url, address).unzip();
+        let has_dialed = Arc::new(AtomicBool::new(false));
+        let layer = MapFutureLayer::new(move |dial| dial_once(dial, Arc::clone(&has_dialed)));
+        let builder = (self.0.builder)().connector_layer(layer);
+        let pool = Pool::new(builder, &self.0.connector, &self.0.lookups, destination.as_ref())?;
+        Ok((pool.client.post(url_there.unwrap_or(url)), pool.lapse))
     }
 
     fn client_for(&self, destination: &Destination) -> Option<Client> {
@@ -150,6 +165,21 @@ impl Dialer {
     }
 }
 
+/// Lets only the first dial of a pool connect, because the host name may lead elsewhere later.
+///
+/// hyper dials whenever its pool is empty, and takes a connection that returns before the dial ends. It
+/// would keep the new one for the next request (`Client::one_connection_for` in hyper-util).
+async fn dial_once<C>(
+    dial: impl Future<Output = Result<C, BoxError>>,
+    has_dialed: Arc<AtomicBool>,
+) -> Result<C, BoxError> {
+    if !has_dialed.swap(true, Ordering::Relaxed) {
+        return dial.await;
+    }
+    tokio::time::sleep(RETURN_WAIT).await;
+    Err("the connection is closed".into())
+}
+
 /// Returns the fixed destination of a request, if it has one, and the URL to request there.
 fn destination(url: &str, address: Option<SocketAddr>) -> Option<(Destination, String)> {
     if let Some((path, url)) = over_socket(url) {
@@ -168,4 +198,27 @@ fn over_socket(url: &str) -> Option<(&str, String)> {
         _ => "localhost",
     };
     Some((path, url_like(peer, host, 1) + route))
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::TcpListener;
+
+    use super::*;
+    use crate::net::tls::plain_client_config;
+
+    #[tokio::test]
+    async fn the_client_of_a_lasting_request_opens_no_second_connection() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}/", listener.local_addr().unwrap());
+        let closing = axum::Router::new().fallback(async || [("connection", "close")]);
+        tokio::spawn(axum::serve(listener, closing).into_future());
+
+        let connector = plain_client_config().unwrap().into();
+        let dialer = Dialer::new(|| Client::builder().no_proxy(), connector).unwrap();
+        let (request, _lapse) = dialer.post_lasting(url.clone(), None).unwrap();
+        let (client, request) = request.build_split();
+        client.execute(request.unwrap()).await.unwrap();
+        assert!(client.post(url).send().await.unwrap_err().is_connect());
+    }
 }

@@ -287,12 +287,9 @@ impl Lane {
 
     /// Opens the stream again, on its connection if that is still there. Every join leads here on all
     /// members at once, and must not cost the quorum where only new connections fail.
-    ///
-    /// hyper dials if the connection is not back in its pool yet, and takes the one that is ready first
-    /// (`Client::one_connection_for` in hyper-util).
     async fn reopen(&mut self, url: &str) -> Result<(mpsc::Sender<Bytes>, Response), CallError> {
         match self.connect(url, self.pool.clone()).await {
-            // That pool may need DNS to dial, whereas a new one has the pinned address.
+            // A proxy may have closed the connection.
             Err(CallError::NotConnected(_)) => self.connect(url, None).await,
             outcome => outcome,
         }

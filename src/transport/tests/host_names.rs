@@ -146,7 +146,7 @@ async fn a_grown_lineage_is_presented_on_the_open_connection() {
     let _outboxes = one.outboxes();
     let are_open = async || (one.directory.traffic(2).streams.get() == 2).then_some(());
     eventually("both streams", are_open).await;
-    // The pool may dial while the connection is still on its way back.
+    // On a busy machine, a connection may return to its pool too late.
     eventually("a lineage without a new connection", async || {
         let before = connections.load(Ordering::SeqCst);
         let lineage = before.to_string();
