@@ -109,6 +109,10 @@ impl World {
         is_possible
     }
 
+    pub fn stop_all(&mut self) {
+        self.machines.iter_mut().for_each(|machine| machine.process = None);
+    }
+
     pub fn copy_disk(&mut self, at: usize) {
         let machine = &mut self.machines[at];
         machine.copy = Some((machine.flags.clone(), machine.disk.clone()));

@@ -221,7 +221,7 @@ fn members_that_have_joined_a_wiped_founder_stop_with_it() {
     let mut world = grown(healing((5, 1, true)));
     assert!(world.act(Action::Remove, 3) && world.act(Action::Remove, 4));
     world.settle();
-    world.machines.iter_mut().for_each(|machine| machine.process = None);
+    world.stop_all();
     for at in [0, 3, 4] {
         assert!(world.act(Action::Wipe, at));
         world.settle();

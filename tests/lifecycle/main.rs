@@ -67,7 +67,7 @@ fn empty((machines, founders, is_unanimous): Shape) -> World {
 fn beginnings(empty: World) -> [World; 3] {
     let running = grown(empty.clone());
     let mut stopped = running.clone();
-    stopped.machines.iter_mut().for_each(|machine| machine.process = None);
+    stopped.stop_all();
     [empty, running, stopped]
 }
 

@@ -50,10 +50,6 @@ fn serving(world: &World, cluster_id: u64) -> Vec<usize> {
     world.all().filter(has_id).filter(|at| world.serves(*at)).collect()
 }
 
-fn stop_all(world: &mut World) {
-    world.machines.iter_mut().for_each(|machine| machine.process = None);
-}
-
 #[test]
 fn one_force_keeps_the_cluster_id_in_any_order() {
     let shapes = SHAPES.map(empty).into_iter().chain(healing::SHAPES.map(healing::healing));
@@ -65,7 +61,7 @@ fn one_force_keeps_the_cluster_id_in_any_order() {
         // The log of one member ends earlier.
         world.act(Action::Stop, dice.random_range(world.all()));
         world.settle();
-        stop_all(&mut world);
+        world.stop_all();
 
         let forcers = Vec::from_iter(0..dice.random_range(2..=world.machines.len()));
         interleave(&mut world, &forcers, &mut dice);
@@ -81,7 +77,7 @@ fn one_force_keeps_the_cluster_id_in_any_order() {
 fn a_force_that_still_awaits_callers_delays_no_other() {
     for (first, second) in [(0, 1), (1, 0)] {
         let mut world = grown(empty((3, 3, false)));
-        stop_all(&mut world);
+        world.stop_all();
         world.machines[second].flags.force = true;
         world.launch(second);
         world.act(Action::Force, first);
