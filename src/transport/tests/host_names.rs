@@ -6,7 +6,10 @@ use std::{
 };
 
 use metastore_harness::testing::eventually;
-use tokio::{io::copy_bidirectional, net::TcpStream};
+use tokio::{
+    io::{self, AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, copy_bidirectional},
+    net::TcpStream,
+};
 
 use super::{
     forwarding::command,
@@ -156,4 +159,40 @@ async fn a_grown_lineage_is_presented_on_the_open_connection() {
         (connections.load(Ordering::SeqCst) == before).then_some(())
     })
     .await;
+}
+
+/// Passes a connection on to a port, like a proxy that takes one request on each.
+async fn relay_one_request(mut caller: TcpStream, port: u16) -> io::Result<()> {
+    let mut member = TcpStream::connect(("127.0.0.1", port)).await?;
+    let (mut request, mut to_caller) = caller.split();
+    let (response, mut to_member) = member.split();
+    let respond = async {
+        let mut response = BufReader::new(response);
+        let mut status_line = String::new();
+        response.read_line(&mut status_line).await?;
+        to_caller.write_all(format!("{status_line}connection: close\r\n").as_bytes()).await?;
+        io::copy(&mut response, &mut to_caller).await
+    };
+    tokio::try_join!(io::copy(&mut request, &mut to_member), respond).map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_grown_lineage_loses_no_message_where_a_proxy_closes_the_connection() {
+    let (_, two) = pair();
+    let (proxy, _, url) = free_port();
+    let proxy = tokio::net::TcpListener::from_std(proxy).expect("a listener");
+    let port = two.port;
+    tokio::spawn(async move {
+        while let Ok((caller, _)) = proxy.accept().await {
+            tokio::spawn(relay_one_request(caller, port));
+        }
+    });
+    let (listener, _, own_url) = free_port();
+    let one = Node::start(1, listener, &members(&[(1, &own_url), (2, &url)], &[]));
+    let outboxes = one.outboxes();
+    for round in 1..=5 {
+        one.directory.set_lineage(round.to_string());
+        outboxes.send(heartbeat(1, 2, round));
+        assert_eq!(two.message(), heartbeat(1, 2, round));
+    }
 }
