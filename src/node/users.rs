@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use slog::{Logger, warn};
 use tokio::time::timeout_at;
 
 use super::{
@@ -115,5 +116,13 @@ impl Handle {
         // token is known.
         self.caught_up(deadline, Event::Read).await?;
         Ok(running.tokens.user_of(hash, index))
+    }
+}
+
+/// Warns of the roles that grant more than they did in etcd.
+pub(super) fn warn_of_malformed_roles(auth: &Auth, logger: &Logger) {
+    for role in auth.malformed_roles() {
+        warn!(logger, "a permission without a key or of an unknown type grants keys, unlike in etcd; \
+            delete the role and add it again"; "role" => %role.escape_debug());
     }
 }

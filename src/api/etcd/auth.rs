@@ -11,7 +11,7 @@ use crate::{
         admission::Admission,
         auth::{HashFailure, Requester, Unidentified},
     },
-    machine::Auth as Users,
+    machine::{Auth as Users, is_well_formed},
     proto::{
         ChangeAuth, Refused, Unit,
         change_auth::Change,
@@ -314,7 +314,12 @@ impl Auth for Etcd {
         request: Request<AuthRoleGrantPermissionRequest>,
     ) -> Result<Response<AuthRoleGrantPermissionResponse>, Status> {
         let etcd = self.for_request(&request);
-        let header = etcd.change_auth(Change::GrantPermission(request.into_inner())).await?;
+        let grant = request.into_inner();
+        if !grant.perm.iter().all(is_well_formed) {
+            etcd.confirm_admin().await?;
+            return Err(self.refused(Refused::InvalidAuthChange));
+        }
+        let header = etcd.change_auth(Change::GrantPermission(grant)).await?;
         Ok(Response::new(AuthRoleGrantPermissionResponse { header }))
     }
 

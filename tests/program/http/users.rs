@@ -3,6 +3,11 @@
 use std::{fs, path::Path};
 
 use futures_util::SinkExt as _;
+use metastore::proto::{
+    authpb::Permission,
+    etcdserverpb::{AuthRoleGrantPermissionRequest, auth_client::AuthClient},
+};
+use tonic::transport::Channel;
 
 use super::{
     Server,
@@ -352,4 +357,18 @@ async fn a_cluster_restored_with_an_https_peer_url_asks_for_the_old_password() {
     assert_eq!(port.send("GET", "/a", &[LOGIN], b"").await.is(200).body, b"1");
     let members = port.send("GET", "/-/members", &[LOGIN], b"").await.json();
     assert_eq!(members["members"][0]["peer_url"], url);
+}
+
+#[tokio::test]
+async fn a_permission_of_an_unknown_type_is_not_granted() {
+    let server = Server::start().await;
+    server.port().post("/v3/auth/role/add", r#"{"name":"app"}"#).await.is(200);
+    let url = Channel::from_shared(server.node.http().url().to_owned()).expect("a URL");
+    let mut client = AuthClient::new(url.connect().await.expect("a connection"));
+    let perm = Some(Permission { perm_type: 7, key: "a".into(), ..Permission::default() });
+    let grant = AuthRoleGrantPermissionRequest { name: "app".to_owned(), perm };
+    let refused = client.role_grant_permission(grant).await.expect_err("no such type");
+    assert_eq!(refused.message(), "etcdserver: invalid auth management");
+    let role = server.port().post("/v3/auth/role/get", r#"{"role":"app"}"#).await.is(200).json();
+    assert_eq!(role.get("perm"), None);
 }

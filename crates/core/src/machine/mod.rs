@@ -43,7 +43,7 @@ use crate::{
 };
 
 pub use alarms::is_marked_corrupt;
-pub use auth::{Auth, ROOT, Right, SharedAuth, TokenChange};
+pub use auth::{Auth, ROOT, Right, SharedAuth, TokenChange, is_well_formed};
 pub use backup::{
     BackupError, Check, Contents, Delta, Exported, Imported, ObsoleteRecords, Revisions, import,
     import_with_obsolete, read_bumped_revision, read_users,

@@ -182,6 +182,13 @@ impl Auth {
         self.roles.iter().map(|(name, role)| (name.as_str(), &**role))
     }
 
+    /// Returns the roles that grant more than in etcd, because an earlier version has stored a
+    /// [malformed](is_well_formed) permission.
+    pub fn malformed_roles(&self) -> impl Iterator<Item = &str> {
+        let is_malformed = |role: &authpb::Role| !role.key_permission.iter().all(is_well_formed);
+        self.roles().filter(move |(name, role)| *name != ROOT && is_malformed(role)).map(|it| it.0)
+    }
+
     /// Returns the user with this name.
     pub fn user(&self, name: &str) -> Option<&User> {
         self.users.get(name).map(|user| &**user)
@@ -272,4 +279,13 @@ impl Auth {
         };
         Rights { read: merged(Type::Read), write: merged(Type::Write) }
     }
+}
+
+/// Returns whether a permission has a key and a known type.
+///
+/// etcd may store others, which grant nothing there: it sorts the empty key last
+/// (`adt.BytesAffineComparable`). Here they would grant keys, and all versions must apply a log entry
+/// alike. So they must not enter the state.
+pub fn is_well_formed(permission: &authpb::Permission) -> bool {
+    !permission.key.is_empty() && Type::try_from(permission.perm_type).is_ok()
 }

@@ -12,6 +12,7 @@ use super::{
 use crate::{
     error::Fatal,
     machine::{
+        auth::is_well_formed,
         store::decode as stored,
         writes::{KeyState, Writes},
     },
@@ -279,7 +280,9 @@ pub(super) fn auth_records(
                 user.roles.dedup();
                 user.encode_to_vec()
             } else {
-                Role::decode(&value[..]).map_err(|cause| at(&cause))?.encode_to_vec()
+                let mut role = Role::decode(&value[..]).map_err(|cause| at(&cause))?;
+                role.key_permission.retain(is_well_formed);
+                role.encode_to_vec()
             };
             batch.put(Family::Meta, [prefix, &name].concat(), record);
             progress.step()?;

@@ -2,6 +2,7 @@
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
+use prost::Message as _;
 use raft::eraftpb::EntryType;
 use tempfile::TempDir;
 
@@ -14,7 +15,7 @@ use crate::{
     machine::{Auth, Right, StateMachine, TokenChange, command, hash_without_passwords},
     proto::{
         Caller, ChangeAuth, Command, GrantLease, GrantToken, Refused, RevokeLease, Unit,
-        authpb::{Permission, UserAddOptions, permission::Type},
+        authpb::{Permission, Role, UserAddOptions, permission::Type},
         change_auth::Change,
         command::Op,
         etcdserverpb::{
@@ -25,7 +26,7 @@ use crate::{
         },
         outcome::Result as Is,
     },
-    storage::memory::MemoryEngine,
+    storage::{Batch, Engine as _, Family, keys, memory::MemoryEngine},
 };
 
 type Machine = StateMachine<MemoryEngine>;
@@ -388,5 +389,30 @@ fn only_the_salts_are_left_out_of_the_hash_without_passwords() {
     assert_ne!(hash(&one), hash(&machine("", None)));
     for more in [change_password("ann"), add_user("bob", true), put(b"key", b"value")] {
         assert_ne!(hash(&one), hash(&machine("$2a$one", Some(more))));
+    }
+}
+
+#[test]
+fn an_import_leaves_out_the_permissions_that_etcd_ignores() {
+    let permission =
+        |perm_type, key, end| Permission { perm_type, key: text(key), range_end: text(end) };
+    let sound = permission(Type::Read.into(), "a", "");
+    let keyless = |end| permission(Type::Readwrite.into(), "", end);
+    for malformed in [keyless("\0"), keyless("z"), permission(7, "m", "")] {
+        let role = Role { name: text("r"), key_permission: vec![malformed, sound.clone()] };
+        let mut batch = Batch::default();
+        batch.put(Family::Meta, [keys::AUTH_ROLES, b"r"].concat(), role.encode_to_vec());
+        let engine = enabled().engine().clone();
+        engine.write(batch, false).unwrap();
+        let source = StateMachine::open(engine).unwrap();
+        assert_eq!(Vec::from_iter(source.auth().malformed_roles()), ["r"]);
+
+        let directory = TempDir::new().unwrap();
+        let machine = imported(&export(&source, directory.path()));
+        let auth = machine.auth();
+        let read = auth.check(fresh(&machine, "ann").as_ref(), Right::Read, b"m", b"");
+        assert_eq!(read, Err(Refused::PermissionDenied), "{role:?}");
+        assert_eq!(auth.permissions("r"), Some(vec![sound.clone()]));
+        assert_eq!(auth.malformed_roles().count(), 0);
     }
 }
