@@ -19,6 +19,7 @@ mod overview;
 mod txn;
 mod users;
 mod users_after_faults;
+mod users_in_flight;
 mod watching;
 mod web_page;
 

@@ -26,11 +26,12 @@ use super::budget::Client;
 use crate::{
     config::{TokenKind, Users},
     error::{Fatal, Rejected},
-    machine::{Auth, ROOT, Right, SharedAuth},
+    machine::{Auth, ROOT, Right, Ruled, SharedAuth, View},
     node::{Enforcement, Handle},
     proto::{
         Caller, GrantToken, Refused, command::Op, etcdserverpb::TxnRequest, outcome::Result as Is,
     },
+    storage::rocks::RocksEngine,
 };
 
 pub(super) use credentials::Credentials;
@@ -57,6 +58,18 @@ pub(super) struct User {
     revision: u64,
     /// Proof of the name, for [`Identities::refreshed`].
     credentials: Arc<Credentials>,
+    /// Whether the proof is a signed token, which counts only at its own auth revision.
+    is_signed: bool,
+}
+
+impl User {
+    /// Returns the auth revision of `auth` if the proof still holds there, and otherwise the user's own.
+    fn revision_in(&self, auth: &Auth) -> u64 {
+        let may_advance = self.revision < auth.revision()
+            && !self.is_signed
+            && auth.keeps_login(&self.name, self.revision);
+        if may_advance { auth.revision() } else { self.revision }
+    }
 }
 
 /// Sender of a request, on whose behalf the API acts.
@@ -91,6 +104,13 @@ impl Requester {
         Some(Caller { user: (**name).to_owned(), auth_revision: *revision })
     }
 
+    /// Returns the identity for a check against `auth`. A read may have waited for changes of users and
+    /// roles, and only those that end its login make it outdated.
+    fn caller_in(&self, auth: &Auth) -> Option<Caller> {
+        let user = self.user.as_ref()?;
+        Some(Caller { user: (*user.name).to_owned(), auth_revision: user.revision_in(auth) })
+    }
+
     /// Returns the same user as of the present auth revision, for the end of work that began with
     /// permission.
     pub(super) fn renewed(&self, handle: &Handle) -> Self {
@@ -103,7 +123,8 @@ impl Requester {
     pub(super) fn for_cleanup(&self, handle: &Handle) -> Self {
         let root = match handle.enforcement() {
             Enforcement::On(revision) => {
-                Some(User { name: ROOT.into(), revision, credentials: Credentials::None.into() })
+                let credentials = Arc::new(Credentials::None);
+                Some(User { name: ROOT.into(), revision, credentials, is_signed: false })
             }
             Enforcement::Unknown | Enforcement::Off => None,
         };
@@ -131,8 +152,22 @@ impl Requester {
     /// Checks that the user may read keys that were just found. A check before the read would miss
     /// keys that are attached to a lease in between.
     pub(super) fn may_see(&self, auth: &SharedAuth, keys: &[Bytes]) -> Result<(), Refused> {
-        let (auth, caller) = (auth.get(), self.caller());
+        let auth = auth.get();
+        let caller = self.caller_in(&auth);
         keys.iter().try_for_each(|key| auth.check(caller.as_ref(), Right::Read, key, b""))
+    }
+
+    /// Checks that the user may access all keys that are attached to a lease.
+    pub(super) fn check_lease(
+        &self,
+        view: &View<RocksEngine>,
+        right: Right,
+        lease: i64,
+    ) -> Ruled<()> {
+        if view.auth().stamp() == 0 {
+            return Ok(Ok(()));
+        }
+        view.check_lease(self.caller_in(&view.auth().get()).as_ref(), right, lease)
     }
 
     /// Checks that the user may execute a transaction that only reads.
@@ -151,7 +186,8 @@ impl Requester {
     ) -> Result<ReadGrant, Refused> {
         let stamp = auth.stamp();
         if stamp != 0 {
-            check(&auth.get(), self.caller().as_ref())?;
+            let auth = auth.get();
+            check(&auth, self.caller_in(&auth).as_ref())?;
         }
         Ok(ReadGrant { stamp })
     }
@@ -282,7 +318,11 @@ impl Identities {
                 (user.as_str().into(), revision)
             }
         };
-        Ok(Some(User { name, revision, credentials: Arc::new(credentials.clone()) }))
+        let is_signed =
+            matches!((credentials, &*self.tokens), (Credentials::Token(_), Tokens::Jwt(_)));
+        let user = User { name, revision, credentials: Arc::new(credentials.clone()), is_signed };
+        // The table of tokens learns of a change only once that is on disk.
+        Ok(Some(User { revision: user.revision_in(&self.handle.auth()), ..user }))
     }
 
     /// Identifies a requester again if users or roles have changed since. Its client can delay a
@@ -304,9 +344,8 @@ impl Identities {
 
     /// Returns whether a signed token is older than the last change of users or roles. Repeating the
     /// request would not help then.
-    pub(super) fn is_outdated(&self, credentials: &Credentials, requester: &Requester) -> bool {
-        matches!((credentials, &*self.tokens), (Credentials::Token(_), Tokens::Jwt(_)))
-            && self.is_stale(requester)
+    pub(super) fn is_outdated(&self, requester: &Requester) -> bool {
+        requester.user.as_ref().is_some_and(|user| user.is_signed) && self.is_stale(requester)
     }
 
     /// Returns the auth revision with which a signed token acts. A token for a former password gets an

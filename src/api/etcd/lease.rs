@@ -174,10 +174,7 @@ impl Etcd {
         right: Right,
         lease: i64,
     ) -> Result<(), Status> {
-        if view.auth().stamp() == 0 {
-            return Ok(());
-        }
-        self.ruled(view.check_lease(self.requester.caller().as_ref(), right, lease))
+        self.ruled(self.requester.check_lease(view, right, lease))
     }
 
     /// Renews a lease. The user needs the right to write all its keys, or the lease would keep them

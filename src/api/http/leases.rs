@@ -134,14 +134,12 @@ pub(super) async fn list(api: &Api, head: &Parts) -> Result<Response, Refusal> {
     }
     options::none(head.uri.query())?;
     let view = api.handle.read().await?;
-    let caller = api.requester.caller();
+    let requester = api.requester.clone();
     let read = move |_| {
         let leases = view.leases()?;
-        if view.auth().stamp() != 0 {
-            for lease in &leases {
-                if let Err(refused) = view.check_lease(caller.as_ref(), Right::Read, lease.id)? {
-                    return Ok(Err(refused));
-                }
+        for lease in &leases {
+            if let Err(refused) = requester.check_lease(&view, Right::Read, lease.id)? {
+                return Ok(Err(refused));
             }
         }
         let leases = leases.into_iter();

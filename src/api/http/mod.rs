@@ -187,10 +187,7 @@ impl Api {
         right: Right,
         lease: i64,
     ) -> Result<(), Refusal> {
-        if view.auth().stamp() == 0 {
-            return Ok(());
-        }
-        let checked = view.check_lease(self.requester.caller().as_ref(), right, lease);
+        let checked = self.requester.check_lease(view, right, lease);
         Ok(checked.map_err(|fatal| self.fail(fatal))??)
     }
 
@@ -381,7 +378,7 @@ async fn permitted(
         if let Some(why) = failure.as_ref().filter(|_| needs != Needs::Nothing) {
             return Err(why.clone().into());
         }
-        if api.identities.is_outdated(credentials, requester) {
+        if api.identities.is_outdated(requester) {
             return Err(Unidentified::InvalidToken.into());
         }
         match needs {

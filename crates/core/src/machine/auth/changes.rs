@@ -60,11 +60,13 @@ pub(in crate::machine) fn change(
 ) -> Result<Changed, Refused> {
     auth.check_admin(caller)?;
     let mut editor = Editor { auth: auth.clone(), rows: Rows::new(), tokens: None };
+    editor.auth.revision += 1;
     let has_changed = match change.change.as_ref().ok_or(Refused::InvalidOperation)? {
         Change::Enable(_) => return enable(auth),
         Change::Disable(_) if !auth.is_enabled => false,
         Change::Disable(_) => {
             editor.auth.is_enabled = false;
+            editor.auth.logins_since = editor.auth.revision;
             editor.tokens = Some(TokenChange::AllRevoked);
             true
         }
@@ -81,7 +83,6 @@ pub(in crate::machine) fn change(
     if !has_changed {
         return Ok(Changed::default());
     }
-    editor.auth.revision += 1;
     Ok(editor.finish())
 }
 
@@ -115,7 +116,9 @@ impl Editor {
     fn set_user(&mut self, name: &str, record: authpb::User) {
         let key = [keys::AUTH_USERS, name.as_bytes()].concat();
         self.rows.push((key, Some(record.encode_to_vec())));
-        self.auth.users.insert(name.to_owned(), User::new(record));
+        let password_since =
+            self.auth.user(name).map_or(self.auth.revision, |it| it.password_since);
+        self.auth.users.insert(name.to_owned(), User::new(record, password_since));
     }
 
     /// Stores a role, and has the permissions of its users merged again.
@@ -124,7 +127,7 @@ impl Editor {
         self.rows.push((key, Some(record.encode_to_vec())));
         self.auth.roles.insert(name.to_owned(), Arc::new(record));
         for user in self.auth.users.values_mut().filter(|user| user.has_role(name)) {
-            *user = User::new(user.record.clone());
+            *user = User::new(user.record.clone(), user.password_since);
         }
     }
 
@@ -169,6 +172,8 @@ impl Editor {
         if !user.options.as_ref().is_some_and(|UserAddOptions { no_password }| *no_password) {
             user.password = hash(&change.hashed_password)?;
         }
+        // Counts as a new user, so that no earlier login is kept.
+        self.auth.users.remove(&change.name);
         self.set_user(&change.name, user);
         if !mutant!(TokenSurvivesPassword) {
             self.tokens = Some(TokenChange::Revoked(change.name.clone()));

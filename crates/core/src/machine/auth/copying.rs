@@ -41,7 +41,7 @@ pub(in crate::machine) fn replace(former: &Auth, source: Users) -> Result<Replac
         // Roles are looked up with a binary search.
         user.roles.sort_unstable();
         user.roles.dedup();
-        auth.users.insert(name(&user.name)?, User::new(user));
+        auth.users.insert(name(&user.name)?, User::new(user, 0));
     }
     for role in source.roles {
         auth.roles.insert(name(&role.name)?, Arc::new(role));
@@ -51,6 +51,7 @@ pub(in crate::machine) fn replace(former: &Auth, source: Users) -> Result<Replac
     // Requests and streams notice a change only by a higher auth revision. That of etcd 3.4 differs
     // between its members, so the source's number alone is not enough.
     auth.revision = source.revision.max(former.revision + u64::from(!rows.is_empty()));
+    auth.logins_since = auth.revision;
     let state = AuthState { enabled: auth.is_enabled, revision: auth.revision };
     rows.push((keys::AUTH.to_vec(), Some(state.encode_to_vec())));
 

@@ -59,6 +59,9 @@ pub enum Right {
 pub struct Auth {
     is_enabled: bool,
     revision: u64,
+    /// Auth revision before which any login may have ended: that of the last `auth disable`, or the
+    /// first one that this process knows.
+    logins_since: u64,
     users: BTreeMap<String, Arc<User>>,
     roles: BTreeMap<String, Arc<authpb::Role>>,
 }
@@ -66,7 +69,7 @@ pub struct Auth {
 impl Default for Auth {
     fn default() -> Self {
         let (users, roles) = Default::default();
-        Self { is_enabled: false, revision: FIRST_REVISION, users, roles }
+        Self { is_enabled: false, revision: FIRST_REVISION, logins_since: 0, users, roles }
     }
 }
 
@@ -74,14 +77,17 @@ impl Default for Auth {
 #[derive(Debug)]
 pub struct User {
     record: authpb::User,
+    /// Auth revision at which the user was added or got its password, or a lower one than
+    /// [`Auth::logins_since`].
+    password_since: u64,
     /// Merged permissions of all roles, computed at the first use. A change of a role replaces the
     /// users that have it.
     rights: OnceLock<Rights>,
 }
 
 impl User {
-    fn new(record: authpb::User) -> Arc<Self> {
-        Arc::new(Self { record, rights: OnceLock::new() })
+    fn new(record: authpb::User, password_since: u64) -> Arc<Self> {
+        Arc::new(Self { record, password_since, rights: OnceLock::new() })
     }
 
     /// Returns the user in etcd's format.
@@ -139,7 +145,9 @@ impl Auth {
             let damaged = |why: &dyn std::fmt::Display| decode::damaged(Family::Meta, &key, why);
             if key == keys::AUTH {
                 let state = AuthState::decode(value).map_err(|cause| damaged(&cause))?;
-                (auth.is_enabled, auth.revision) = (state.enabled, state.revision);
+                auth.is_enabled = state.enabled;
+                auth.revision = state.revision;
+                auth.logins_since = state.revision;
                 continue;
             }
             let name = |name: &[u8]| {
@@ -147,7 +155,7 @@ impl Auth {
             };
             if let Some(user) = key.strip_prefix(keys::AUTH_USERS) {
                 let record = authpb::User::decode(value).map_err(|cause| damaged(&cause))?;
-                auth.users.insert(name(user)?, User::new(record));
+                auth.users.insert(name(user)?, User::new(record, 0));
             } else if let Some(role) = key.strip_prefix(keys::AUTH_ROLES) {
                 let record = authpb::Role::decode(value).map_err(|cause| damaged(&cause))?;
                 auth.roles.insert(name(role)?, Arc::new(record));
@@ -192,6 +200,12 @@ impl Auth {
     /// Returns the user with this name.
     pub fn user(&self, name: &str) -> Option<&User> {
         self.users.get(name).map(|user| &**user)
+    }
+
+    /// Returns whether it is certain that no change after an auth revision has ended the logins of a
+    /// user. A restart makes that uncertain, so the outcome of a log entry must not depend on it.
+    pub fn keeps_login(&self, name: &str, revision: u64) -> bool {
+        self.user(name).is_some_and(|user| revision >= user.password_since.max(self.logins_since))
     }
 
     /// Returns the permissions of a role, ascending by key. The role `root` has all of them,

@@ -416,3 +416,34 @@ fn an_import_leaves_out_the_permissions_that_etcd_ignores() {
         assert_eq!(auth.malformed_roles().count(), 0);
     }
 }
+
+#[test]
+fn a_login_is_kept_exactly_as_long_as_its_token() {
+    let changes = [
+        add_user("ann", false),
+        delete_user("ann"),
+        change_password("ann"),
+        change_password("root"),
+        revoke_role("ann", "r"),
+        grant("r", Type::Read, "a", ""),
+        delete_role("r"),
+        change(Change::Disable(Unit {})),
+        change(Change::Enable(Unit {})),
+    ];
+    let endings = [TokenChange::Revoked("ann".to_owned()), TokenChange::AllRevoked];
+    let count = changes.len();
+    for number in 0..count.pow(3) {
+        let order = [0, 1, 2].map(|place| &changes[number / count.pow(place) % count]);
+        let mut machine = enabled();
+        let logged_in_at = machine.auth().revision();
+        let mut has_token = true;
+        for op in order {
+            let root = fresh(&machine, "root");
+            let (_, tokens) = ask(&mut machine, root, op.clone());
+            has_token &= !tokens.iter().any(|it| endings.contains(it));
+            assert_eq!(machine.auth().keeps_login("ann", logged_in_at), has_token, "{order:?}");
+        }
+        let restarted = StateMachine::open(machine.engine().clone()).unwrap();
+        assert!(has_token || !restarted.auth().keeps_login("ann", logged_in_at), "{order:?}");
+    }
+}

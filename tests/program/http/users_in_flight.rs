@@ -1,0 +1,66 @@
+//! Requests that are under way while their member applies a change of users or roles.
+
+use serde_json::json;
+
+use super::{
+    Server,
+    process::Cluster,
+    users::{ROOT, enable_users, log_in},
+    wire::{Answer, Port},
+};
+
+/// Makes a change after a read has been identified, and before it is checked. Returns the read's answer.
+async fn read_across(port: Port, call: &str, change: &str) -> Answer {
+    let token = log_in(port, ROOT).await;
+    let read = r#"{"then":[{"get":{"key":"a"}}]}"#;
+    let head = format!(
+        "POST /-/txn HTTP/1.1\r\nHost: localhost\r\nAuthorization: {token}\r\n\
+         Expect: 100-continue\r\nContent-Length: {}\r\n\r\n",
+        read.len()
+    );
+    let mut connection = port.connect().await;
+    connection.write(head.as_bytes()).await;
+    connection.answer(true).await.is(100);
+    port.send("POST", call, &[("Authorization", &token)], change.as_bytes()).await.is(200);
+    connection.write(read.as_bytes()).await;
+    connection.answer(false).await
+}
+
+#[tokio::test]
+async fn a_read_fails_only_for_a_change_that_ends_its_login() {
+    let server = Server::start().await;
+    let port = server.port();
+    enable_users(port).await;
+    read_across(port, "/v3/auth/role/add", r#"{"name":"app"}"#).await.is(200);
+    read_across(port, "/v3/auth/user/changepw", ROOT).await.refused(503, "permissions_changed");
+}
+
+#[tokio::test]
+async fn a_read_with_a_signed_token_fails_for_any_change() {
+    let mut server = Server::new();
+    let key = tempfile::NamedTempFile::new().expect("a file");
+    std::fs::write(&key, "the secret of all members").expect("a key");
+    let option = format!("jwt,sign-method=HS256,priv-key={}", key.path().display());
+    server.node.set("--auth-token", option);
+    server.node.start().await;
+    enable_users(server.port()).await;
+    let answer = read_across(server.port(), "/v3/auth/role/add", r#"{"name":"app"}"#).await;
+    answer.refused(503, "permissions_changed");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_token_reads_at_another_member_right_after_a_change_of_roles() {
+    let cluster = Cluster::start(2).await;
+    let ports = [1, 2].map(|id| Port(cluster.node(id).client_port()));
+    enable_users(ports[0]).await;
+    let token = log_in(ports[1], ROOT).await;
+    let root = [("Authorization", token.as_str())];
+    for round in 0..40 {
+        let role = json!({ "name": round.to_string() }).to_string();
+        ports[round % 2].send("POST", "/v3/auth/role/add", &root, role.as_bytes()).await.is(200);
+        ports[1 - round % 2]
+            .send("POST", "/v3/kv/range", &root, br#"{"key":"YQ=="}"#)
+            .await
+            .is(200);
+    }
+}
