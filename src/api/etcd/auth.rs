@@ -156,6 +156,7 @@ impl Auth for Etcd {
         &self,
         _request: Request<AuthStatusRequest>,
     ) -> Result<Response<AuthStatusResponse>, Status> {
+        self.catch_up().await?;
         let header = Some(self.header_now()?);
         let auth = self.handle().auth();
         let (enabled, auth_revision) = (auth.is_enabled(), auth.revision());

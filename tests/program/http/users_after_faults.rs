@@ -243,3 +243,10 @@ async fn a_login_outlasts_an_election() {
     cluster.node_mut(2).spawn();
     as_root(&urls, &["put", "k", "v", "--timeout=60s"]);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_without_a_leader_does_not_say_whether_users_are_on() {
+    let mut cluster = Cluster::start(2).await;
+    enable_users_and_lose_quorum(&mut cluster).await;
+    Port(cluster.node(1).client_port()).post("/v3/auth/status", "{}").await.is(503);
+}
