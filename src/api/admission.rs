@@ -45,7 +45,7 @@ impl Arrival {
 #[derive(Debug, Clone)]
 pub(super) struct Admission {
     pub requester: Requester,
-    /// Kept for streams, which are checked again.
+    /// Kept for streams and for requests that wait, which are checked again.
     pub credentials: Credentials,
     /// Reason why the credentials name no user. A request that needs none ignores it.
     pub failure: Option<Unidentified>,
@@ -65,19 +65,26 @@ impl Admission {
         self.requester.client()
     }
 
-    /// Identifies the sender of a request again if users or roles have changed while it was queued, or
+    /// Returns whether the request came with credentials before this member knew that users are on.
+    fn has_unchecked_credentials(&self, identities: &Identities) -> bool {
+        self.credentials != Credentials::None
+            && self.requester.name().is_none()
+            && self.failure.is_none()
+            && identities.handle().auth_stamp() != 0
+    }
+
+    /// Identifies the sender of a request again if users were turned on or changed while it waited, or
     /// while the gateway read its body.
     pub(super) async fn refresh(extensions: &mut Extensions, identities: &Identities) {
         let Some(admission) = extensions.get_mut::<Self>() else { return };
-        if identities.is_stale(&admission.requester) {
+        if identities.is_stale(&admission.requester)
+            || admission.has_unchecked_credentials(identities)
+        {
+            let client = admission.client().clone();
             // Boxed, so that it does not enlarge the future of every request.
-            match Box::pin(identities.refreshed(&admission.requester)).await {
-                Ok(requester) => admission.requester = requester,
-                Err(why) => {
-                    admission.requester = Requester::new(None, admission.client().clone());
-                    admission.failure = Some(why);
-                }
-            }
+            let identified = Box::pin(identities.identify(&admission.credentials, &client)).await;
+            admission.failure = identified.as_ref().err().cloned();
+            admission.requester = Requester::new(identified.unwrap_or_default(), client);
         }
     }
 }
@@ -122,7 +129,7 @@ impl Reception {
         let identified = match self.identities.handle().enforcement() {
             Enforcement::Off => Ok(None),
             Enforcement::Unknown if subject == Subject::Member => {
-                return self.stranger(arrival, connection);
+                return Admission { credentials, ..self.stranger(arrival, connection) };
             }
             // Boxed, so that it does not enlarge the future of every request.
             _ => Box::pin(self.identify(&credentials, arrival, connection)).await,

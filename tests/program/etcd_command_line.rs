@@ -10,6 +10,7 @@ mod flags;
 mod forks;
 mod healing;
 mod health;
+mod held_calls;
 mod imports;
 mod listeners;
 mod logs;

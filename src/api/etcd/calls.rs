@@ -113,7 +113,6 @@ impl Calls {
                 request.uri().path()
             )));
         };
-        Admission::refresh(request.extensions_mut(), &self.etcd.shared.identities).await;
         // The sender is unknown through no fault of its own, so it gets no other answer.
         if let Some(Unidentified::Rejected(why)) = &Admission::of(request.extensions()).failure
             && method.needs != Needs::Nothing
@@ -138,6 +137,8 @@ impl Calls {
         if needs_leader && !Box::pin(self.etcd.handle().finds_leader()).await {
             return meter.follow(refusal(self.etcd.no_leader()));
         }
+        // Comes after the waits, during which this member may have learnt of its users.
+        Admission::refresh(request.extensions_mut(), &self.etcd.shared.identities).await;
         let counters = Arc::clone(&meter.counters);
         let response = match method.duration {
             Duration::Brief => self.serve(method, request, counters).await,

@@ -347,7 +347,7 @@ pub(super) fn answer(
     async move {
         Admission::refresh(&mut head.extensions, &state.identities).await;
         let api = &Api::for_request(state, &head);
-        let is_open = api.requester.client().needs_no_user();
+        let is_open = api.requester.client().needs_no_user() && api.requester.name().is_none();
         let (route, answer) = match Target::parse(head.uri.path()) {
             _ if api.is_etcd && pages::is_reserved(head.uri.path()) => {
                 ("none", Box::pin(pages::answer_reserved(api, &head)).await)
