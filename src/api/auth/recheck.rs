@@ -45,7 +45,12 @@ impl Recheck {
         admission: &Admission,
         needs_admin: bool,
     ) -> Self {
-        let checked = identities.handle().enforcement();
+        // A change since the user was identified may have ended its login. As in etcd, a signed token
+        // begins an administrator's request all the same.
+        let checked = match &admission.requester.user {
+            Some(user) if !user.is_signed => Enforcement::On(user.revision),
+            _ => identities.handle().enforcement(),
+        };
         let auth = identities.handle().auth();
         let requester = admission.requester.recording();
         let is_current = requester.user.as_ref().is_some_and(|it| it.revision >= auth.revision());

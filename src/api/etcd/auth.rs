@@ -98,6 +98,8 @@ impl Etcd {
     /// Executes a change for the user of this call.
     async fn change_auth(&self, change: Change) -> Result<Option<ResponseHeader>, Status> {
         let op = Op::ChangeAuth(ChangeAuth { change: Some(change) });
+        // The state machine checks only the user's role, and a member that lags accepts a revoked token.
+        self.catch_up().await?;
         let (_, revision) = self.refreshed().await?.submit(op).await?;
         Ok(Some(self.header(revision)))
     }

@@ -64,3 +64,37 @@ async fn a_token_reads_at_another_member_right_after_a_change_of_roles() {
             .is(200);
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_revoked_token_administers_nothing_at_a_member_that_lags() {
+    let mut cluster = Cluster::start_with(3, &[("--bcrypt-cost", "4")]).await;
+    let leader_id = cluster.leader().await;
+    let follower_id = leader_id % 3 + 1;
+    let [leader, follower] =
+        [leader_id, follower_id].map(|id| Port(cluster.node(id).client_port()));
+    enable_users(leader).await;
+    // The calls race with the follower's log, so one round may show nothing.
+    for round in 0..5 {
+        let token = log_in(follower, ROOT).await;
+        let root = [("Authorization", token.as_str())];
+        cluster.node_mut(follower_id).pause();
+        leader.send("POST", "/v3/auth/user/changepw", &root, ROOT.as_bytes()).await.is(200);
+
+        let body = json!({ "name": round.to_string() }).to_string();
+        let mut calls = Vec::new();
+        for method in ["auth/role/add", "maintenance/snapshot"] {
+            let request = format!(
+                "POST /v3/{method} HTTP/1.1\r\nHost: localhost\r\nAuthorization: {token}\r\n\
+                 Content-Length: {}\r\n\r\n{body}",
+                body.len()
+            );
+            let mut connection = follower.connect().await;
+            connection.write(request.as_bytes()).await;
+            calls.push(connection);
+        }
+        cluster.node_mut(follower_id).resume();
+        for mut connection in calls {
+            connection.answer(false).await.is(401);
+        }
+    }
+}

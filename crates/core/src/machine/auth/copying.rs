@@ -51,10 +51,14 @@ pub(in crate::machine) fn replace(former: &Auth, source: Users) -> Result<Replac
     // Requests and streams notice a change only by a higher auth revision. That of etcd 3.4 differs
     // between its members, so the source's number alone is not enough.
     auth.revision = source.revision.max(former.revision + u64::from(!rows.is_empty()));
-    auth.logins_since = auth.revision;
     let state = AuthState { enabled: auth.is_enabled, revision: auth.revision };
     rows.push((keys::AUTH.to_vec(), Some(state.encode_to_vec())));
 
+    auth.logins_since = if auth.is_enabled { former.logins_since } else { auth.revision };
+    for (name, user) in &mut auth.users {
+        let kept = former.user(name).filter(|known| known.password_hash() == user.password_hash());
+        *user = User::new(user.record.clone(), kept.map_or(auth.revision, |it| it.password_since));
+    }
     let lost_login = former.users().filter(|(name, user)| {
         auth.user(name).is_none_or(|now| now.password_hash() != user.password_hash())
     });

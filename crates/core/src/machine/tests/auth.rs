@@ -12,7 +12,9 @@ use super::{
     entry, founded, put, request, result,
 };
 use crate::{
-    machine::{Auth, Right, StateMachine, TokenChange, command, hash_without_passwords},
+    machine::{
+        Auth, Right, StateMachine, TokenChange, auth::replace, command, hash_without_passwords,
+    },
     proto::{
         Caller, ChangeAuth, Command, GrantLease, GrantToken, Refused, RevokeLease, Unit,
         authpb::{Permission, Role, UserAddOptions, permission::Type},
@@ -437,11 +439,14 @@ fn a_login_is_kept_exactly_as_long_as_its_token() {
         let mut machine = enabled();
         let logged_in_at = machine.auth().revision();
         let mut has_token = true;
+        let mut standby = Auth::clone(&machine.auth());
         for op in order {
             let root = fresh(&machine, "root");
             let (_, tokens) = ask(&mut machine, root, op.clone());
             has_token &= !tokens.iter().any(|it| endings.contains(it));
             assert_eq!(machine.auth().keeps_login("ann", logged_in_at), has_token, "{order:?}");
+            standby = replace(&standby, machine.auth().export()).unwrap().auth;
+            assert_eq!(standby.keeps_login("ann", logged_in_at), has_token, "{order:?}");
         }
         let restarted = StateMachine::open(machine.engine().clone()).unwrap();
         assert!(has_token || !restarted.auth().keeps_login("ann", logged_in_at), "{order:?}");
