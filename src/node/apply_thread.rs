@@ -26,6 +26,7 @@ use super::{
     read_only::Publisher,
     snapshot_thread::Made,
     tokens::drop_replayed_grants,
+    users::warn_of_malformed_permissions,
     waiters::Waiters,
     watch::feed::WatchFeed,
 };
@@ -307,6 +308,7 @@ impl ApplyThread {
                 members.cluster_id
             )));
         }
+        warn_of_malformed_permissions(&machine.auth(), &self.parts.logger);
         // The replaced entries may have deleted users.
         self.parts.tokens.clear();
         {

@@ -26,7 +26,7 @@ use super::{
     snapshot_thread::SnapshotThread,
     standby::{self, SourceClock},
     start::{disk::Opened, passwords::propose_own_hashes},
-    users::warn_of_malformed_roles,
+    users::warn_of_malformed_permissions,
     waiters::Waiters,
     watch::{
         control::{WatchStreams, check_current},
@@ -60,7 +60,7 @@ impl Parts {
         self.lifecycle.ask(|lifecycle| inbox.suspend(lifecycle.doubt()));
         let (databases, applied) = self.databases(&machine);
         self.handle.publish_users(&machine);
-        warn_of_malformed_roles(&machine.auth(), &self.logger);
+        warn_of_malformed_permissions(&machine.auth(), &self.logger);
         let (newest, leases, nonce) = (Newest::default(), LeaseFeed::default(), rand::random());
         let (lease_sender, lease_questions) = tokio::sync::mpsc::channel(lease::MAX_WAITING);
         let ((persist, persist_tasks), (apply, apply_tasks)) = (mpsc::channel(), mpsc::channel());

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use base64::{Engine as _, engine::general_purpose::STANDARD};
 use slog::{Logger, warn};
 use tokio::time::timeout_at;
 
@@ -119,10 +120,13 @@ impl Handle {
     }
 }
 
-/// Warns of the roles that grant more than they did in etcd.
-pub(super) fn warn_of_malformed_roles(auth: &Auth, logger: &Logger) {
-    for role in auth.malformed_roles() {
+/// Warns of the permissions that grant more than they did in etcd. No command can name an empty key,
+/// so the fields are those of the gateway's request.
+pub(super) fn warn_of_malformed_permissions(auth: &Auth, logger: &Logger) {
+    for (role, permission) in auth.malformed_permissions() {
         warn!(logger, "a permission without a key or of an unknown type grants keys, unlike in etcd; \
-            delete the role and add it again"; "role" => %role.escape_debug());
+            revoke it with /v3/auth/role/revoke";
+            "role" => %role.escape_debug(), "key" => STANDARD.encode(&permission.key),
+            "range_end" => STANDARD.encode(&permission.range_end));
     }
 }

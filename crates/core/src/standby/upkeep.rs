@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{
     error::Fatal,
-    machine::is_placeholder,
+    machine::{is_placeholder, is_well_formed},
     proto::{
         Follow, Replication, SyncLeases, SyncUsers, problem::Task, promotion::Step,
         replicate::Change,
@@ -182,14 +182,18 @@ impl<S: Source, C: Cluster> Standby<S, C> {
         Ok(())
     }
 
-    /// Makes the users those of the source, if they have changed or if that cannot be told.
+    /// Makes the users those of the source, if they have changed or if that cannot be told. Leaves out
+    /// malformed permissions, also those that an earlier version has copied.
     pub(super) async fn sync_users(&self, link: &S::Link, is_in_doubt: bool) -> Worked<()> {
+        let own = self.cluster.view().auth().get();
+        let is_due = is_in_doubt || own.malformed_permissions().next().is_some();
         // Asked first, so that a change during the copy leads to another one.
-        let version = link.users_version(self.cluster.view().auth().get().is_enabled()).await?;
-        if version == self.following()?.users_version && !is_in_doubt {
+        let version = link.users_version(own.is_enabled()).await?;
+        if version == self.following()?.users_version && !is_due {
             return Ok(());
         }
-        let users = link.users().await?;
+        let mut users = link.users().await?;
+        users.roles.iter_mut().for_each(|role| role.key_permission.retain(is_well_formed));
         if users.encoded_len() > MAX_USERS_BYTES {
             return Err("the source's users and roles have more than 16 MiB; delete some".into());
         }

@@ -21,7 +21,7 @@ use super::world::{MAX_FENCE_AGE_MS, World};
 /// Number of revisions that a forced promotion skips: more than any run makes.
 const SKIPPED: u64 = 1_000_000;
 
-fn change_auth(change: Change) -> Op {
+pub fn change_auth(change: Change) -> Op {
     Op::ChangeAuth(ChangeAuth { change: Some(change) })
 }
 

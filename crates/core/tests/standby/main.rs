@@ -17,6 +17,7 @@ mod clients;
 mod dice;
 mod leader;
 mod link;
+mod permissions;
 mod site;
 mod world;
 

@@ -190,11 +190,13 @@ impl Auth {
         self.roles.iter().map(|(name, role)| (name.as_str(), &**role))
     }
 
-    /// Returns the roles that grant more than in etcd, because an earlier version has stored a
-    /// [malformed](is_well_formed) permission.
-    pub fn malformed_roles(&self) -> impl Iterator<Item = &str> {
-        let is_malformed = |role: &authpb::Role| !role.key_permission.iter().all(is_well_formed);
-        self.roles().filter(move |(name, role)| *name != ROOT && is_malformed(role)).map(|it| it.0)
+    /// Returns the [malformed](is_well_formed) permissions that an earlier version has stored, each with
+    /// the name of its role. Those of `root` change nothing.
+    pub fn malformed_permissions(&self) -> impl Iterator<Item = (&str, &authpb::Permission)> {
+        let roles = self.roles().filter(|(name, _)| *name != ROOT);
+        let all =
+            roles.flat_map(|(name, role)| role.key_permission.iter().map(move |it| (name, it)));
+        all.filter(|(_, permission)| !is_well_formed(permission))
     }
 
     /// Returns the user with this name.

@@ -401,13 +401,13 @@ fn an_import_leaves_out_the_permissions_that_etcd_ignores() {
     let sound = permission(Type::Read.into(), "a", "");
     let keyless = |end| permission(Type::Readwrite.into(), "", end);
     for malformed in [keyless("\0"), keyless("z"), permission(7, "m", "")] {
-        let role = Role { name: text("r"), key_permission: vec![malformed, sound.clone()] };
+        let role = Role { name: text("r"), key_permission: vec![malformed.clone(), sound.clone()] };
         let mut batch = Batch::default();
         batch.put(Family::Meta, [keys::AUTH_ROLES, b"r"].concat(), role.encode_to_vec());
         let engine = enabled().engine().clone();
         engine.write(batch, false).unwrap();
         let source = StateMachine::open(engine).unwrap();
-        assert_eq!(Vec::from_iter(source.auth().malformed_roles()), ["r"]);
+        assert_eq!(Vec::from_iter(source.auth().malformed_permissions()), [("r", &malformed)]);
 
         let directory = TempDir::new().unwrap();
         let machine = imported(&export(&source, directory.path()));
@@ -415,7 +415,7 @@ fn an_import_leaves_out_the_permissions_that_etcd_ignores() {
         let read = auth.check(fresh(&machine, "ann").as_ref(), Right::Read, b"m", b"");
         assert_eq!(read, Err(Refused::PermissionDenied), "{role:?}");
         assert_eq!(auth.permissions("r"), Some(vec![sound.clone()]));
-        assert_eq!(auth.malformed_roles().count(), 0);
+        assert_eq!(auth.malformed_permissions().count(), 0);
     }
 }
 
