@@ -53,9 +53,10 @@ impl Recheck {
         };
         let auth = identities.handle().auth();
         let requester = admission.requester.recording();
-        let is_current = requester.user.as_ref().is_some_and(|it| it.revision >= auth.revision());
+        let is_valid =
+            |user: &User| user.revision >= auth.revision() || (user.is_signed && needs_admin);
         let credentials = admission.credentials.clone();
-        let valid_at = is_current.then_some(auth);
+        let valid_at = requester.user.as_ref().is_some_and(is_valid).then_some(auth);
         Self { identities, credentials, requester, valid_at, needs_admin, checked }
     }
 

@@ -160,7 +160,7 @@ impl Cluster for Etcd {
         let etcd = self.for_request(&request);
         if request.into_inner().linearizable {
             self.catch_up().await?;
-            etcd.check_user()?;
+            etcd.refreshed().await?.check_user()?;
         }
         let members = list(&self.handle().members());
         // Clients would take an empty list for their new endpoints.

@@ -18,7 +18,7 @@ impl History for Etcd {
         let TimeQuery { time, serializable } = request.into_inner();
         let time = time.ok_or_else(|| Status::invalid_argument("the time is missing"))?;
         let view = if serializable { etcd.read_stale().await? } else { etcd.read_keys().await? };
-        etcd.check_user()?;
+        etcd.refreshed().await?.check_user()?;
         let found = etcd.scan(move || stamps::revision_at(&view, time.into())).await?;
         found.map(Response::new).map_err(Status::invalid_argument)
     }

@@ -58,7 +58,7 @@ impl Maintenance for Etcd {
         let (alarms, revision) = match action {
             AlarmAction::Get => {
                 self.catch_up().await?;
-                etcd.check_user()?;
+                etcd.refreshed().await?.check_user()?;
                 let view = self.examine()?;
                 let revision = self.sound(view.revision())?;
                 let mut alarms = self.sound(view.alarms())?.alarms;

@@ -28,7 +28,7 @@ impl Standby for Etcd {
         request: Request<StandbyQuery>,
     ) -> Result<Response<StandbyStatus>, Status> {
         self.read().await?;
-        self.for_request(&request).check_user()?;
+        self.for_request(&request).refreshed().await?.check_user()?;
         self.standby_status()
     }
 

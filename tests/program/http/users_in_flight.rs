@@ -35,15 +35,47 @@ async fn a_read_fails_only_for_a_change_that_ends_its_login() {
     read_across(port, "/v3/auth/user/changepw", ROOT).await.refused(503, "permissions_changed");
 }
 
-#[tokio::test]
-async fn a_read_with_a_signed_token_fails_for_any_change() {
+/// Starts a server whose users get signed tokens.
+async fn with_signed_tokens() -> Server {
     let mut server = Server::new();
     let key = tempfile::NamedTempFile::new().expect("a file");
     std::fs::write(&key, "the secret of all members").expect("a key");
     let option = format!("jwt,sign-method=HS256,priv-key={}", key.path().display());
     server.node.set("--auth-token", option);
+    server.node.set("--max-request-bytes", "2000000");
     server.node.start().await;
     enable_users(server.port()).await;
+    server
+}
+
+#[tokio::test]
+async fn a_snapshot_with_an_outdated_signed_token_ends_only_for_a_new_password() {
+    let server = with_signed_tokens().await;
+    let port = server.port();
+    let token = log_in(port, ROOT).await;
+    let root = [("Authorization", token.as_str())];
+    // The snapshot must not fit into the buffers of its connection.
+    for key in 0..24 {
+        port.send("PUT", &format!("/{key}"), &root, &vec![7; 1 << 20]).await.is(204);
+    }
+    port.send("POST", "/v3/auth/role/add", &root, br#"{"name":"app"}"#).await.is(200);
+    let request = format!(
+        "POST /v3/maintenance/snapshot HTTP/1.1\r\nHost: localhost\r\nAuthorization: {token}\r\n\
+         Connection: close\r\nContent-Length: 2\r\n\r\n{{}}"
+    );
+    for (change, ends_login) in [("/v3/auth/role/add", false), ("/v3/auth/user/changepw", true)] {
+        let mut connection = port.connect().await;
+        connection.write(request.as_bytes()).await;
+        connection.streamed().await.is(200);
+        port.send("POST", change, &root, ROOT.as_bytes()).await.is(200);
+        let rest = String::from_utf8(connection.rest().await).expect("JSON");
+        assert_eq!(rest.contains(r#""error""#), ends_login, "{change}");
+    }
+}
+
+#[tokio::test]
+async fn a_read_with_a_signed_token_fails_for_any_change() {
+    let server = with_signed_tokens().await;
     let answer = read_across(server.port(), "/v3/auth/role/add", r#"{"name":"app"}"#).await;
     answer.refused(503, "permissions_changed");
 }
@@ -80,9 +112,11 @@ async fn a_revoked_token_administers_nothing_at_a_member_that_lags() {
         cluster.node_mut(follower_id).pause();
         leader.send("POST", "/v3/auth/user/changepw", &root, ROOT.as_bytes()).await.is(200);
 
-        let body = json!({ "name": round.to_string() }).to_string();
+        let body = json!({ "name": round.to_string(), "linearizable": true }).to_string();
         let mut calls = Vec::new();
-        for method in ["auth/role/add", "maintenance/snapshot"] {
+        for method in
+            ["auth/role/add", "maintenance/snapshot", "cluster/member/list", "maintenance/alarm"]
+        {
             let request = format!(
                 "POST /v3/{method} HTTP/1.1\r\nHost: localhost\r\nAuthorization: {token}\r\n\
                  Content-Length: {}\r\n\r\n{body}",
