@@ -385,7 +385,12 @@ impl Directory {
 
     /// Returns for how long the stream to a peer has been open, or `None` if it is not.
     pub fn connected_for(&self, peer: u64) -> Option<Duration> {
-        self.shared.links.lock().get(&peer).map(Instant::elapsed)
+        self.connected_since(peer).as_ref().map(Instant::elapsed)
+    }
+
+    /// Returns when the stream to a peer was opened, or `None` if it is not open.
+    pub(super) fn connected_since(&self, peer: u64) -> Option<Instant> {
+        self.shared.links.lock().get(&peer).copied()
     }
 
     /// Records the URL at which a peer has accepted the stream of messages, or the stream's end.

@@ -63,11 +63,14 @@ const BATCH_BYTES: usize = 256 << 10;
 /// Maximum number of answers in one write.
 const BATCH_ANSWERS: usize = 512;
 
-/// Number of election timeouts without a byte after which a follower gives up a connection. It is
-/// more than for raft's streams, because a break leaves outcomes unknown, and the follower's end
+/// Number of election timeouts without a byte after which a follower gives up a connection for commands.
+/// It is more than for raft's streams, because a break leaves outcomes unknown, and the follower's end
 /// shares a runtime with its clients. The leader waits twice as long, so that no request is sent
 /// into a connection that it no longer reads.
-const SILENT_ELECTIONS: u32 = 5;
+pub(super) const SILENT_ELECTIONS: u32 = 5;
+
+/// The same for requests about leases. They are asked again after a break, and a lease runs out meanwhile.
+pub(super) const LEASE_SILENT_ELECTIONS: u32 = 2;
 
 /// State of a stream's connection.
 #[derive(Debug, Default)]
@@ -84,6 +87,8 @@ enum State {
 #[derive(Debug)]
 pub(super) struct ForwardStream {
     leader: Arc<Leader>,
+    /// Time without a byte after which a connection is given up.
+    silence: Duration,
     queue: Arc<ForwardQueue>,
     // Needs a lock, because the task sets it and callers read it. Held for one copy.
     state: Arc<Mutex<State>>,
@@ -93,8 +98,15 @@ pub(super) struct ForwardStream {
 
 impl ForwardStream {
     /// Returns a stream that is opened for its first request.
-    pub fn new(leader: Arc<Leader>) -> Self {
-        Self { leader, queue: Arc::default(), state: Arc::default(), task: Mutex::default() }
+    pub fn new(leader: Arc<Leader>, silent_elections: u32) -> Self {
+        let silence = leader.election_timeout * silent_elections;
+        Self {
+            leader,
+            silence,
+            queue: Arc::default(),
+            state: Arc::default(),
+            task: Mutex::default(),
+        }
     }
 
     /// Returns why the last attempt to open the stream has failed, if it has.
@@ -151,14 +163,19 @@ impl ForwardStream {
         let mut task = self.task.lock();
         if task.as_ref().is_none_or(JoinHandle::is_finished) {
             let leader = Arc::clone(&self.leader);
-            *task =
-                Some(tokio::spawn(run(leader, Arc::clone(&self.queue), Arc::clone(&self.state))));
+            let queue = Arc::clone(&self.queue);
+            *task = Some(tokio::spawn(run(leader, self.silence, queue, Arc::clone(&self.state))));
         }
     }
 }
 
 /// Opens a connection whenever requests wait and there is none, until the leader is deposed.
-async fn run(leader: Arc<Leader>, queue: Arc<ForwardQueue>, state: Arc<Mutex<State>>) {
+async fn run(
+    leader: Arc<Leader>,
+    silence: Duration,
+    queue: Arc<ForwardQueue>,
+    state: Arc<Mutex<State>>,
+) {
     let open = || async {
         let has_failed = matches!(*state.lock(), State::Failed(_));
         tokio::select! {
@@ -166,7 +183,8 @@ async fn run(leader: Arc<Leader>, queue: Arc<ForwardQueue>, state: Arc<Mutex<Sta
             // A member that reports a failure may get no request until it has recovered.
             () = time::sleep(leader.election_timeout / 2), if has_failed => {}
         }
-        let opened = time::timeout(leader.election_timeout * 2, Connection::open(&leader)).await;
+        let opened =
+            time::timeout(leader.election_timeout * 2, Connection::open(&leader, silence)).await;
         opened.unwrap_or_else(|_| Err(CallError::Failed("it does not answer".to_owned())))
     };
     while let Some(opened) = leader.deposed.run_until_cancelled(open()).await {
@@ -202,6 +220,8 @@ struct Connection {
     answers: FrameReader,
     /// Time of the last frame from the leader.
     heard: Instant,
+    /// Start of the stream of raft messages that was open when the leader accepted this one.
+    raft_stream_since: Option<std::time::Instant>,
     next_place: u32,
     /// Size and caller of each request that was sent, by its place.
     unanswered: HashMap<u32, (usize, oneshot::Sender<ForwardResult>)>,
@@ -210,7 +230,10 @@ struct Connection {
 
 impl Connection {
     /// Returns a new connection, and the sender of its bytes.
-    async fn open(leader: &Arc<Leader>) -> Result<(Self, mpsc::Sender<Bytes>), CallError> {
+    async fn open(
+        leader: &Arc<Leader>,
+        silence: Duration,
+    ) -> Result<(Self, mpsc::Sender<Bytes>), CallError> {
         let url = leader.url().map_err(CallError::NotConnected)?;
         let (writer, mut batches) = mpsc::channel(1);
         let batches = stream::poll_fn(move |cx| batches.poll_recv(cx));
@@ -223,13 +246,13 @@ impl Connection {
             return Err(client::refusal(response, Some(identity.cluster_id)).await);
         }
         let body = Body::new(reqwest::Body::from(response)).into_data_stream();
-        let silence = leader.election_timeout * SILENT_ELECTIONS;
         let connection = Self {
             leader: Arc::clone(leader),
             url,
             lapse,
             answers: FrameReader::new(body, MAX_ANSWER_BYTES, silence),
             heard: Instant::now(),
+            raft_stream_since: leader.directory.connected_since(leader.id),
             next_place: 0,
             unanswered: HashMap::new(),
             unanswered_bytes: 0,
@@ -238,11 +261,12 @@ impl Connection {
     }
 
     /// Sends requests and delivers answers. Returns when no further request may take this
-    /// connection: the leader is deposed or has moved, or its certificate has lapsed.
+    /// connection: it seems stalled, the leader is deposed or has moved, or its certificate has lapsed.
     async fn feed(&mut self, queue: &ForwardQueue, writer: mpsc::Sender<Bytes>) -> io::Result<()> {
         let mut deposed = pin!(self.leader.deposed.clone().cancelled_owned());
         let mut lapsed = pin!(self.lapse.clone().occurred());
         loop {
+            let may_send = self.may_send();
             let writable = async {
                 queue.filled().await;
                 // Requests often arrive together. Yielding lets other ready tasks queue theirs.
@@ -255,9 +279,11 @@ impl Connection {
                 frame = self.answers.next() => self.deliver(frame?)?,
                 () = &mut deposed => return Ok(()),
                 _ = &mut lapsed => return Ok(()),
-                permit = writable, if self.may_send() => {
+                // After a cut, raft's messages may return long before this connection's.
+                () = self.leader.message_arrived.notified(), if !may_send => {}
+                permit = writable, if may_send => {
                     let permit = permit.map_err(|_| io::ErrorKind::BrokenPipe)?;
-                    if self.leader.url().as_ref() != Ok(&self.url) {
+                    if self.seems_stalled() || self.leader.url().as_ref() != Ok(&self.url) {
                         return Ok(());
                     }
                     // The leader may have fallen silent during the wait.
@@ -277,6 +303,14 @@ impl Connection {
             || (self.unanswered.len() < MAX_UNANSWERED
                 && self.unanswered_bytes < MAX_UNANSWERED_BYTES
                 && silent_for < self.leader.election_timeout / 4)
+    }
+
+    /// Returns whether a keep-alive is overdue, or raft's stream to the leader has broken or reopened.
+    /// TCP doubles its pause after each loss, in each direction by itself, and a firewall may have
+    /// forgotten the connection. So a new one is quicker, and leaves fewer outcomes unknown.
+    fn seems_stalled(&self) -> bool {
+        self.heard.elapsed() > self.leader.election_timeout
+            || self.leader.directory.connected_since(self.leader.id) != self.raft_stream_since
     }
 
     /// Takes requests from the queue, and returns their frames.

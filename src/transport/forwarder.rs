@@ -30,7 +30,7 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use reqwest::Body;
 use tokio::{
-    sync::Semaphore,
+    sync::{Notify, Semaphore},
     time::{self, Instant},
 };
 use tokio_util::sync::CancellationToken;
@@ -38,7 +38,7 @@ use tokio_util::sync::CancellationToken;
 use super::{
     client::{self, CallError, ForwardError, PeerClient},
     directory::Directory,
-    forward_stream::ForwardStream,
+    forward_stream::{ForwardStream, LEASE_SILENT_ELECTIONS, SILENT_ELECTIONS},
 };
 use crate::proto::{ForwardRequest, ForwardResponse, forward_request::Request};
 
@@ -80,6 +80,8 @@ pub(super) struct Leader {
     // Needs a lock, because the raft task sets it and calls read it. Held for one copy.
     /// Time of the leader's last raft message of its term.
     heard: Mutex<Instant>,
+    /// Wakes the streams that hold requests back when such a message arrives.
+    pub message_arrived: Notify,
     /// Whether the leader has refused a stream because its version has none.
     lacks_streams: AtomicBool,
 }
@@ -98,12 +100,13 @@ impl Forwarder {
             directory,
             election_timeout,
             heard: Mutex::new(Instant::now()),
+            message_arrived: Notify::new(),
             deposed: CancellationToken::new(),
             lacks_streams: AtomicBool::new(false),
         });
         Arc::new(Self {
-            commands: ForwardStream::new(Arc::clone(&leader)),
-            leases: ForwardStream::new(Arc::clone(&leader)),
+            commands: ForwardStream::new(Arc::clone(&leader), SILENT_ELECTIONS),
+            leases: ForwardStream::new(Arc::clone(&leader), LEASE_SILENT_ELECTIONS),
             leader,
             forwards: Semaphore::new(MAX_FORWARDS),
             lease_forwards: Semaphore::new(MAX_LEASE_FORWARDS),
@@ -123,6 +126,7 @@ impl Forwarder {
     /// Records that a raft message of the leader's term has arrived from it.
     pub fn note_message(&self) {
         *self.leader.heard.lock() = Instant::now();
+        self.leader.message_arrived.notify_waiters();
     }
 
     /// Ends the waits for this leader, because a later one is known.

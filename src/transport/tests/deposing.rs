@@ -22,6 +22,57 @@ async fn a_silent_leader_gets_no_more_commands_and_its_deposal_ends_the_wait_for
 }
 
 #[tokio::test]
+async fn a_raft_message_ends_the_hold_on_commands_for_a_silent_leader() {
+    let election_timeout = TIMEOUT / 2;
+    let mut leader = FakeLeader::start(election_timeout);
+    let mut stream = leader.open(command(1)).await;
+    tokio::time::sleep(election_timeout / 4).await;
+    let held = leader.forwarder.forward(command(2), Duration::from_millis(50)).await;
+    assert!(matches!(held, Err(ForwardError::NeverSent(_))), "{held:?}");
+    leader.forwarder.note_message();
+    leader.send(command(3));
+    assert_eq!(stream.request().await, Some(command(3)));
+}
+
+#[tokio::test]
+async fn a_stalled_connection_gets_no_more_commands_and_may_still_answer() {
+    let election_timeout = Duration::from_secs(2);
+    let mut leader = FakeLeader::start(election_timeout);
+    let mut stalled = leader.open(command(1)).await;
+    tokio::time::sleep(election_timeout).await;
+    leader.forwarder.note_message();
+    let _fresh = leader.open(command(2)).await;
+    assert_eq!(stalled.request().await, None);
+    stalled.answer(0, &command(1));
+    assert_eq!(leader.next_result().await, Ok(echo(&command(1))));
+}
+
+#[tokio::test]
+async fn commands_take_a_new_connection_whenever_rafts_stream_has_changed() {
+    let mut leader = FakeLeader::start(10 * TIMEOUT);
+    let url = leader.directory.peer_url(2);
+    leader.directory.set_link(2, url.as_deref());
+    let mut former = leader.open(command(1)).await;
+    for link in [url.as_deref(), None] {
+        leader.directory.set_link(2, link);
+        let fresh = leader.open(command(2)).await;
+        assert_eq!(former.request().await, None);
+        former = fresh;
+    }
+}
+
+#[tokio::test]
+async fn a_keep_alive_gives_up_a_silent_connection_before_a_command_does() {
+    let mut leader = FakeLeader::start(Duration::from_secs(2));
+    let commands = leader.open(command(1)).await;
+    let renewal = ForwardRequest { request: Some(Request::KeepAlive(7)), timeout_ms: 1 };
+    let _leases = leader.open(renewal).await;
+    assert!(matches!(leader.next_result().await, Err(ForwardError::Unknown(_))));
+    commands.answer(0, &command(1));
+    assert_eq!(leader.next_result().await, Ok(echo(&command(1))));
+}
+
+#[tokio::test]
 async fn a_deposed_leader_that_lives_answers_its_commands_and_gets_no_more() {
     let mut leader = FakeLeader::start(10 * TIMEOUT);
     let mut stream = leader.open(command(1)).await;

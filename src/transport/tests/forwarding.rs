@@ -75,6 +75,7 @@ impl Accepted {
 /// Leader whose answers the test writes, and a follower's requests to it.
 pub(super) struct FakeLeader {
     pub forwarder: Arc<Forwarder>,
+    pub directory: Directory,
     streams: mpsc::UnboundedReceiver<Accepted>,
     requests: JoinSet<ForwardResult>,
 }
@@ -93,8 +94,8 @@ impl FakeLeader {
         };
         let url = serve(Router::new().route(forward_stream::PATH, post(accept)));
         let directory = Directory::new(identity(1), members(&[(2, &url)], &[]));
-        let forwarder = Forwarder::new(2, client(), directory, election_timeout);
-        Self { forwarder, streams, requests: JoinSet::new() }
+        let forwarder = Forwarder::new(2, client(), directory.clone(), election_timeout);
+        Self { forwarder, directory, streams, requests: JoinSet::new() }
     }
 
     pub fn send(&mut self, request: ForwardRequest) {
