@@ -12,6 +12,7 @@ use super::{
     tokens::TokenHash,
 };
 use crate::{
+    config::printable,
     error::Rejected,
     machine::{Auth, SharedAuth, StateMachine},
     replica::Event,
@@ -126,7 +127,7 @@ pub(super) fn warn_of_malformed_permissions(auth: &Auth, logger: &Logger) {
     for (role, permission) in auth.malformed_permissions() {
         warn!(logger, "a permission without a key or of an unknown type grants keys, unlike in etcd; \
             revoke it with /v3/auth/role/revoke";
-            "role" => %role.escape_debug(), "key" => STANDARD.encode(&permission.key),
+            "role" => printable(role), "key" => STANDARD.encode(&permission.key),
             "range_end" => STANDARD.encode(&permission.range_end));
     }
 }

@@ -17,6 +17,7 @@ mod load;
 mod locks;
 mod membership;
 pub mod older_copies;
+mod permissions;
 mod quota;
 mod slow_requests;
 mod space;

@@ -1,5 +1,6 @@
 //! Corruption checks: members whose state diverged from the other members.
 
+use bytes::Bytes;
 use etcd_client::Client;
 use metastore::{
     proto::{
@@ -48,17 +49,29 @@ async fn set_alarm(endpoint: &Endpoint, action: &str, member: u64) {
 
 /// Changes the value of a key in the data of a stopped member, like silent disk corruption.
 fn damage(node: &Node, key: &str) {
+    rewrite_record(node, Family::Current, key.as_bytes(), |stored| {
+        let mut record = KeyRecord::decode(stored).expect("a record");
+        record.value = "damaged".into();
+        record.encode_to_vec()
+    });
+}
+
+/// Replaces a record in the state database of a stopped member.
+pub(super) fn rewrite_record(
+    node: &Node,
+    family: Family,
+    key: &[u8],
+    change: impl FnOnce(Bytes) -> Vec<u8>,
+) {
     let open = |dir: &str, kind| {
         let dir = node.data().join(dir);
         RocksEngine::open(&dir, kind, &Budget::default()).expect("a database")
     };
     let live = Recovered::read(&open("raft", Kind::Raft)).expect("a sound log").live_state;
     let state = open(&live.expect("it has served"), Kind::State);
-    let stored = state.get(Family::Current, key.as_bytes()).expect("a read").expect("the key");
-    let mut record = KeyRecord::decode(stored).expect("a record");
-    record.value = "damaged".into();
+    let stored = state.get(family, key).expect("a read").expect("the key");
     let mut batch = Batch::default();
-    batch.put(Family::Current, key.as_bytes().to_vec(), record.encode_to_vec());
+    batch.put(family, key.to_vec(), change(stored));
     state.write(batch, false).expect("a write");
     state.flush().expect("a write");
 }
