@@ -58,7 +58,7 @@ pub struct Error {
 const REMEDIES: &[(&str, &str)] = &[
     ("member is not ready", "wait for it, or name another member with --endpoints"),
     ("supported for learner", "name a voter with --endpoints"),
-    ("no leader", "see why with `metastore status`, or read with --stale"),
+    ("no leader", "see why with `metastore status`; `metastore get --stale` needs no leader"),
     ("read-only", "`metastore follow status` shows the role of the cluster"),
     ("standby", "`metastore follow status` shows the role of the cluster"),
     ("has been compacted", "name a later revision; `metastore log` shows the history that is left"),
