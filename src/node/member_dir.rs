@@ -388,7 +388,7 @@ impl MemberDir {
     }
 
     /// Has `make` fill a directory, and makes that the data of a new member. The `--data-dir` may
-    /// exist, and may hold other people's files. A failure leaves nothing behind.
+    /// exist, and may hold other people's files. A failure leaves nothing new behind.
     ///
     /// # Errors
     /// When the directory holds a member, when the disk fails, and any error of `make`.
@@ -430,13 +430,14 @@ impl MemberDir {
         self.check_founding()?;
         Step::Delete(self.converting()).run()?;
         make(&self.converting())?;
-        self.commit_conversion().run()?;
+        self.commit_conversion()?;
         self.settle()?;
         Ok(self.data().join(IMPORTED))
     }
 
-    fn commit_conversion(&self) -> Step {
-        Step::Rename(self.member().join(ETCD_DATABASE), self.converting().join(IMPORTED))
+    fn commit_conversion(&self) -> Result<(), Fatal> {
+        let database = self.member().join(ETCD_DATABASE);
+        Step::moves(database, self.converting().join(IMPORTED)).iter().try_for_each(Step::run)
     }
 
     /// Deletes what an earlier version has converted into the `--data-dir` itself, unless that

@@ -161,7 +161,7 @@ fn a_committed_conversion_is_finished_with_a_crash_at_any_step() {
     let end = crash_at_each_step(|dir| {
         create(&dir.member(), &[ETCD_DATABASE, "wal/0-0.wal"]);
         create_member(&dir.converting());
-        dir.commit_conversion().run().unwrap();
+        dir.commit_conversion().unwrap();
     });
     assert_eq!(end["member/metastore/imported.db"], ETCD_DATABASE.as_bytes());
 }
@@ -221,4 +221,34 @@ fn a_failed_import_deletes_only_the_directories_that_it_has_made() {
         assert_eq!(failure.what, "half-way");
         assert_eq!(tree(home.path()), before, "with {existing:?}");
     }
+}
+
+#[test]
+fn a_failed_repeat_of_a_killed_import_still_forbids_an_empty_start() {
+    let home = TempDir::new().unwrap();
+    let dir = MemberDir::new(home.path()).unwrap();
+    let partial = dir.data().with_extension("restoring");
+    create(&partial, &["unfinished", "raft/CURRENT"]);
+    let failure = dir.create(|target| {
+        create(target, &["raft/CURRENT"]);
+        Err::<(), _>(Fatal::corrupt("half-way"))
+    });
+    assert_eq!(failure.unwrap_err().what, "half-way");
+    assert!(crate::node::check_no_restore(home.path()).is_err());
+    assert_eq!(Vec::from_iter(tree(&partial).into_keys()), ["unfinished"]);
+    assert_eq!(dir.create(|_| Ok(())), Ok(()));
+}
+
+#[test]
+fn a_restored_database_behind_a_relative_link_is_converted() {
+    let home = TempDir::new().unwrap();
+    let dir = MemberDir::new(home.path()).unwrap();
+    create(&dir.member(), &["snap/db.1"]);
+    symlink("db.1", dir.member().join(ETCD_DATABASE)).unwrap();
+    let kept = dir.convert(|target| {
+        create_member(target);
+        Ok(())
+    });
+    assert!(holds_member(&dir.data()));
+    assert_eq!(fs::read(kept.unwrap()).unwrap(), b"snap/db.1");
 }

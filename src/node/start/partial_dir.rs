@@ -29,12 +29,22 @@ use crate::{
 /// Name of the marker file.
 const UNFINISHED: &str = "unfinished";
 
-/// Directory under construction, deleted on drop unless it is finished.
+/// Directory under construction, whose files are deleted on drop unless it is finished.
 pub(super) struct PartialDir {
     pub path: PathBuf,
     /// Locked marker file, until it is deleted.
     marker: Option<File>,
-    is_finished: bool,
+    on_drop: Cleanup,
+}
+
+/// What becomes of a [`PartialDir`] when it is dropped.
+enum Cleanup {
+    /// This attempt has made the directory, and deletes it.
+    Delete,
+    /// A killed attempt has made it. It stays with its marker, to keep a member from starting empty.
+    Clear,
+    /// It is finished.
+    Nothing,
 }
 
 impl PartialDir {
@@ -51,12 +61,14 @@ impl PartialDir {
         if let Some(parent) = path.parent() {
             create_directory(parent).map_err(|cause| unusable(parent, cause))?;
         }
-        let marker = match fs::create_dir(&path) {
-            Ok(()) => create_marker(&path)?,
-            Err(cause) if cause.kind() == ErrorKind::AlreadyExists => take_over(&path)?,
+        let (marker, on_drop) = match fs::create_dir(&path) {
+            Ok(()) => (create_marker(&path)?, Cleanup::Delete),
+            Err(cause) if cause.kind() == ErrorKind::AlreadyExists => {
+                (take_over(&path)?, Cleanup::Clear)
+            }
             Err(cause) => return Err(unusable(&path, cause)),
         };
-        Ok(Self { path, marker: Some(marker), is_finished: false })
+        Ok(Self { path, marker: Some(marker), on_drop })
     }
 
     /// Moves the directory to `root`, durably.
@@ -70,7 +82,7 @@ impl PartialDir {
             ErrorKind::ResourceBusy => irreplaceable(root),
             _ => unusable(root, cause),
         })?;
-        self.is_finished = true;
+        self.on_drop = Cleanup::Nothing;
         sync_directory(root)?;
         match root.parent() {
             Some(parent) if parent.as_os_str().is_empty() => sync_directory(Path::new(".")),
@@ -89,10 +101,14 @@ impl PartialDir {
 
 impl Drop for PartialDir {
     fn drop(&mut self) {
-        if !self.is_finished {
-            // If anything is left, the next attempt says how to remove it.
-            let _left = self.delete_marker();
-            let _left = fs::remove_dir_all(&self.path);
+        // If anything is left, the next attempt says how to remove it.
+        match self.on_drop {
+            Cleanup::Delete => {
+                let _left = self.delete_marker();
+                let _left = fs::remove_dir_all(&self.path);
+            }
+            Cleanup::Clear => drop(clear(&self.path)),
+            Cleanup::Nothing => {}
         }
     }
 }
@@ -130,10 +146,15 @@ fn take_over(dir: &Path) -> Result<File, Fatal> {
         Ok(()) if marker.metadata().is_ok_and(|marker| marker.nlink() > 0) => {}
         _ => return Err(unproven()),
     }
+    clear(dir)?;
+    Ok(marker)
+}
 
+/// Deletes all files but the marker, unless a foreign one is among them.
+fn clear(dir: &Path) -> Result<(), Fatal> {
     let listed = fs::read_dir(dir).and_then(|entries| entries.map(|it| Ok(it?.path())).collect());
     let mut files: Vec<PathBuf> = listed.map_err(|cause| unusable(dir, cause))?;
-    files.retain(|file| *file != path);
+    files.retain(|file| !file.ends_with(UNFINISHED));
     // Only a running member makes snapshots.
     let in_snap = fs::read_dir(dir.join(SNAP)).into_iter().flatten().flatten().map(|it| it.path());
     if let Some(foreign) = files.iter().filter(|file| !is_own(file)).cloned().chain(in_snap).next()
@@ -145,7 +166,7 @@ fn take_over(dir: &Path) -> Result<File, Fatal> {
         let deleted = if file.is_dir() { fs::remove_dir_all(file) } else { fs::remove_file(file) };
         deleted.map_err(|cause| unusable(dir, cause))?;
     }
-    Ok(marker)
+    Ok(())
 }
 
 /// Returns whether an import or a restore makes a file of this name.
