@@ -28,6 +28,10 @@ use wal::Wal;
 const STOP_CLEANLY: &str =
     "start the etcd cluster, put any key, stop it with SIGTERM, and import again";
 
+/// Remedy for a member that cannot be decoded. etcd stores URLs without a host or with an invalid port.
+const CORRECT_URL: &str = "start the etcd cluster, correct that member with `etcdctl member update` \
+    or remove it, put any key, stop all, and import again";
+
 /// Start of the remedy for a log that may not be the one of the database.
 const CHECK_WAL_DIR: &str = "if etcd had a --wal-dir, give the same one; otherwise";
 
@@ -151,6 +155,11 @@ impl EtcdDir {
         Ok(Self { root: root.to_owned(), database, wal, _lock: lock })
     }
 
+    /// Returns whether a `--wal-dir` holds files of etcd's log.
+    pub(crate) fn has_log(wal_dir: &Path) -> bool {
+        wal::files(wal_dir).is_ok_and(|files| !files.is_empty())
+    }
+
     /// Returns whether the directory is as `etcdutl snapshot restore` made it.
     pub fn is_unused(&self) -> bool {
         self.wal.is_unused()
@@ -233,7 +242,10 @@ impl EtcdDir {
             }
         };
         for record in records {
-            members.members.push(membership::decode(&record).map_err(unfit)?);
+            let member = membership::decode(&record).map_err(|why| {
+                Fatal::new(unfit(why).what, format!("{CORRECT_URL}; if that fails, {SEE_MANUAL}"))
+            });
+            members.members.push(member?);
         }
         if !self.is_unused() {
             let snap_dir = self.root.join("member/snap");

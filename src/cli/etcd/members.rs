@@ -12,6 +12,7 @@ use crate::{
     error::Fatal,
     node::{MemberDir, check_no_restore, main_address, replacement, stored_member_id},
     proto::Members,
+    snapshot::EtcdDir,
 };
 
 use initial::Initial;
@@ -67,12 +68,28 @@ pub(super) fn identify(given: &mut Given, config: &mut Config) -> Result<(), Fat
     }
     if own.founders.is_some() {
         dir.check_founding()?;
+        check_no_etcd_log(given, config)?;
     }
     // Only now, because installers take `member` as the sign that a member has found its cluster.
     dir.keep_etcd_out()?;
     config.advertise_client_url = own.client_urls.first().cloned().unwrap_or_default();
     config.etcd_member = Some(own);
     replacement::resume(config).map(drop)
+}
+
+/// Refuses a founding if `--wal-dir` shows that the member has had data: their import was skipped, or
+/// their disk is not mounted. The log outlasts an import, so it must not keep a member from healing.
+fn check_no_etcd_log(given: &Given, config: &Config) -> Result<(), Fatal> {
+    let wal_dir = given.value("wal-dir");
+    if config.healing.is_some() || !EtcdDir::has_log(Path::new(wal_dir)) {
+        return Ok(());
+    }
+    let data_dir = config.data_dir.display();
+    Err(Fatal::new(
+        format!("--wal-dir {wal_dir} holds the log of an etcd, but {data_dir} holds no data"),
+        "import that etcd with `metastore snapshot import`, or mount the disk; to start without its \
+         data, leave out --wal-dir",
+    ))
 }
 
 fn settings(given: &mut Given, dir: &Path) -> Result<EtcdMember, Fatal> {

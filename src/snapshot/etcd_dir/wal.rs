@@ -7,13 +7,14 @@ use std::{
     collections::BTreeMap,
     fs::{self, File},
     io::{self, BufRead, BufReader, Read as _},
-    path::Path,
+    path::{Path, PathBuf},
 };
 
 use prost::{
     Message,
     encoding::{DecodeContext, decode_key, skip_field},
 };
+use serde_json::Value;
 
 /// Kinds of records.
 const METADATA: i64 = 1;
@@ -77,6 +78,14 @@ struct ConfChange {
     member: Vec<u8>,
 }
 
+impl ConfChange {
+    /// Returns whether an addition of a voter is a promotion. etcd refuses any other addition of an id
+    /// that it has (`ValidateConfigurationChange` in `membership/cluster.go`).
+    fn is_promotion(&self) -> bool {
+        serde_json::from_slice::<Value>(&self.member).is_ok_and(|json| json["isPromote"] == true)
+    }
+}
+
 #[derive(Message)]
 struct HardState {
     #[prost(uint64, tag = "1")]
@@ -130,14 +139,11 @@ pub(super) struct Wal {
 impl Wal {
     /// Reads all files of a log.
     pub fn read(dir: &Path) -> io::Result<Self> {
-        let paths = fs::read_dir(dir)?.map(|entry| entry.map(|entry| entry.path()));
-        let mut paths = paths.collect::<io::Result<Vec<_>>>()?;
-        // A restore that was unpacked over a member lies beside its stand-in, which is a directory.
-        paths.retain(|path| path.extension() == Some("wal".as_ref()) && !path.is_dir());
-        paths.sort_unstable();
         let mut wal = Self::default();
-        for path in paths {
-            wal.read_file(BufReader::new(File::open(path)?))?;
+        for path in files(dir)? {
+            let name = path.file_name().unwrap_or_default().display();
+            let read = File::open(&path).and_then(|file| wal.read_file(BufReader::new(file)));
+            read.map_err(|cause| io::Error::new(cause.kind(), format!("{name}: {cause}")))?;
         }
         if wal.owner.member_id == 0 || wal.owner.cluster_id == 0 {
             return Err(io::Error::new(io::ErrorKind::NotFound, "it names no member"));
@@ -170,11 +176,11 @@ impl Wal {
             conf_state.learners.iter().map(|id| (*id, true)).chain(voters).collect();
         for (_, change) in self.conf_changes.iter().filter(|(at, _)| *at > index) {
             match change.kind {
-                ADD_VOTER => {
+                ADD_VOTER if change.is_promotion() => {
                     members.insert(change.id, false);
                 }
-                ADD_LEARNER => {
-                    members.entry(change.id).or_insert(true);
+                ADD_VOTER | ADD_LEARNER => {
+                    members.entry(change.id).or_insert(change.kind == ADD_LEARNER);
                 }
                 REMOVE => {
                     members.remove(&change.id);
@@ -264,6 +270,24 @@ impl Wal {
     }
 }
 
+/// Returns the files of the log in a directory, oldest first.
+pub(super) fn files(dir: &Path) -> io::Result<Vec<PathBuf>> {
+    let paths = fs::read_dir(dir)?.map(|entry| entry.map(|entry| entry.path()));
+    let mut paths = paths.collect::<io::Result<Vec<_>>>()?;
+    // A restore that was unpacked over a member lies beside its stand-in, which is a directory.
+    paths.retain(|path| has_log_name(path) && !path.is_dir());
+    paths.sort_unstable();
+    Ok(paths)
+}
+
+/// Returns whether etcd gives a file of its log this name (`walName` in `wal/util.go`).
+fn has_log_name(path: &Path) -> bool {
+    let is_number = |text: &str| text.len() == 16 && text.bytes().all(|it| it.is_ascii_hexdigit());
+    let stem = path.file_name().and_then(|name| name.to_str()?.strip_suffix(".wal"));
+    let numbers = stem.and_then(|stem| stem.split_once('-'));
+    numbers.is_some_and(|(sequence, index)| is_number(sequence) && is_number(index))
+}
+
 /// Returns whether a logged request may change data. Unknown requests may.
 fn may_write(mut request: &[u8]) -> io::Result<bool> {
     while !request.is_empty() {
@@ -318,9 +342,11 @@ mod tests {
             (7, REMOVE, 2),
             (8, REMOVE, 3),
             (8, ADD_LEARNER, 1),
+            (9, ADD_VOTER, 4),
         ];
         for (index, kind, id) in changes {
-            let data = ConfChange { kind, id, member: Vec::new() }.encode_to_vec();
+            let member = format!(r#"{{"isPromote":{}}}"#, index == 5).into_bytes();
+            let data = ConfChange { kind, id, member }.encode_to_vec();
             wal.entry(&Entry { kind: 1, term: 2, index, data }).unwrap();
         }
         let at_snapshot = ConfState { voters: vec![1, 2], learners: vec![3] };

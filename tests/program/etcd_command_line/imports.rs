@@ -264,3 +264,58 @@ async fn nothing_advises_starting_etcd_with_the_log_of_another_cluster() {
     let refusal = site.snapshot(&import).expect_err("a foreign log");
     assert!(refusal.contains("another cluster") && !refusal.contains("put any key"), "{refusal}");
 }
+
+/// Leaves the directory of a single etcd that has run this command of `etcdctl`, and then a put.
+async fn run_etcd_with(site: &Site, line: &str) {
+    let mut etcd = real_etcd(site).await;
+    etcdctl(site, 0, line);
+    etcdctl(site, 0, "put key value");
+    stop(&mut etcd);
+}
+
+#[tokio::test]
+async fn a_compaction_at_revision_0_is_no_damage() {
+    let Some(_) = installed(&["etcd"]) else { return };
+    let site = Site::new();
+    run_etcd_with(&site, "compact 0 --physical").await;
+    site.snapshot("import m0.etcd --data-dir new").expect("import");
+    let _member = site.serve(0, &["--data-dir=new"]).await;
+    assert_eq!(site.endpoint(0).get("key").await.as_deref(), Some("value"));
+}
+
+#[tokio::test]
+async fn only_files_with_etcds_names_are_read_as_its_log() {
+    let Some(_) = installed(&["etcd"]) else { return };
+    let site = Site::new();
+    run_etcd_with(&site, "get key").await;
+    let log = site.place.path("m0.etcd/member/wal");
+    let segment = "0000000000000001-0000000000000009.wal";
+    for foreign in ["backup.wal", "2026-01.wal", &format!("._{segment}")] {
+        fs::write(log.join(foreign), "no log").expect("write a file");
+    }
+    site.snapshot("import m0.etcd --data-dir new").expect("import");
+    fs::write(log.join(segment), "no log").expect("write a file");
+    let refusal = site.snapshot("import m0.etcd --data-dir other").expect_err("a damaged log");
+    assert!(refusal.contains(segment), "{refusal}");
+}
+
+#[tokio::test]
+async fn a_member_with_an_unusable_url_is_to_be_corrected_in_etcd() {
+    let Some(_) = installed(&["etcd"]) else { return };
+    let site = Site::new();
+    run_etcd_with(&site, "member add typo --learner --peer-urls http://127.0.0.1:99999").await;
+    let refusal = site.snapshot("import m0.etcd --data-dir new").expect_err("no such port");
+    assert!(refusal.contains("member update") && !refusal.contains("restore"), "{refusal}");
+}
+
+#[tokio::test]
+async fn no_empty_cluster_is_founded_beside_etcds_log_in_the_wal_dir() {
+    let Some(_) = installed(&["etcd"]) else { return };
+    let site = Site::new();
+    run_etcd_with(&site, "get key").await;
+    let flags = ["--data-dir=new", "--wal-dir=m0.etcd/member/wal", &site.cluster(1)];
+    site.refuses(0, &flags, "holds the log of an etcd").await;
+    site.snapshot("import m0.etcd --data-dir new").expect("import");
+    let _member = site.serve(0, &flags).await;
+    assert_eq!(site.endpoint(0).get("key").await.as_deref(), Some("value"));
+}

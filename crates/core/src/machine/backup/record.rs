@@ -46,6 +46,10 @@ pub(super) fn place(key: &[u8]) -> Option<((u64, u32), bool)> {
 
 /// Decodes a revision in a value of `meta`.
 pub(super) fn revision(value: &[u8]) -> Option<u64> {
+    // No change has this revision, but etcd takes it for its first compaction.
+    if value == revision_key((0, 0), false) {
+        return Some(0);
+    }
     place(value).filter(|(_, is_deletion)| !is_deletion).map(|((revision, _), _)| revision)
 }
 
