@@ -9,13 +9,22 @@
 //! send keep-alives, and give up on a connection that stays silent.
 
 use std::{
-    collections::HashMap, convert::Infallible, future::ready, io, iter, pin::pin, sync::Arc,
+    collections::HashMap,
+    convert::Infallible,
+    future::{pending, ready},
+    io, iter,
+    pin::pin,
+    sync::Arc,
     time::Duration,
 };
 
 use axum::body::Body;
 use bytes::{Bytes, BytesMut};
-use futures_util::{Stream, StreamExt as _, stream};
+use futures_util::{
+    FutureExt as _, Stream, StreamExt as _,
+    future::{Fuse, FusedFuture as _},
+    stream,
+};
 use parking_lot::Mutex;
 use prost::Message as _;
 use reqwest::StatusCode;
@@ -63,14 +72,20 @@ const BATCH_BYTES: usize = 256 << 10;
 /// Maximum number of answers in one write.
 const BATCH_ANSWERS: usize = 512;
 
-/// Number of election timeouts without a byte after which a follower gives up a connection for commands.
-/// It is more than for raft's streams, because a break leaves outcomes unknown, and the follower's end
+/// Number of election timeouts without a byte after which a follower gives up a connection. It is
+/// more than for raft's streams, because a break leaves outcomes unknown, and the follower's end
 /// shares a runtime with its clients. The leader waits twice as long, so that no request is sent
 /// into a connection that it no longer reads.
-pub(super) const SILENT_ELECTIONS: u32 = 5;
+const SILENT_ELECTIONS: u32 = 5;
 
-/// The same for requests about leases. They are asked again after a break, and a lease runs out meanwhile.
-pub(super) const LEASE_SILENT_ELECTIONS: u32 = 2;
+/// What becomes of the requests that were sent on a connection that stalls.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum OnStall {
+    /// They wait for their answers, because they cannot be repeated.
+    Wait,
+    /// They fail as soon as another connection is open, so that their callers repeat them there.
+    Fail,
+}
 
 /// State of a stream's connection.
 #[derive(Debug, Default)]
@@ -79,6 +94,8 @@ enum State {
     #[default]
     Closed,
     Open,
+    /// It is open, but requests are held back until it or a successor is known to work.
+    Holding,
     /// The last attempt to open one has failed for this reason.
     Failed(String),
 }
@@ -87,8 +104,7 @@ enum State {
 #[derive(Debug)]
 pub(super) struct ForwardStream {
     leader: Arc<Leader>,
-    /// Time without a byte after which a connection is given up.
-    silence: Duration,
+    on_stall: OnStall,
     queue: Arc<ForwardQueue>,
     // Needs a lock, because the task sets it and callers read it. Held for one copy.
     state: Arc<Mutex<State>>,
@@ -98,11 +114,10 @@ pub(super) struct ForwardStream {
 
 impl ForwardStream {
     /// Returns a stream that is opened for its first request.
-    pub fn new(leader: Arc<Leader>, silent_elections: u32) -> Self {
-        let silence = leader.election_timeout * silent_elections;
+    pub fn new(leader: Arc<Leader>, on_stall: OnStall) -> Self {
         Self {
             leader,
-            silence,
+            on_stall,
             queue: Arc::default(),
             state: Arc::default(),
             task: Mutex::default(),
@@ -113,7 +128,7 @@ impl ForwardStream {
     pub fn failure(&self) -> Option<String> {
         match &*self.state.lock() {
             State::Failed(why) => Some(why.clone()),
-            State::Closed | State::Open => None,
+            State::Closed | State::Open | State::Holding => None,
         }
     }
 
@@ -152,7 +167,9 @@ impl ForwardStream {
     fn why_unsent(&self) -> ForwardError {
         match &*self.state.lock() {
             State::Open => ForwardError::Busy,
-            State::Closed => ForwardError::NeverSent("it does not answer".to_owned()),
+            State::Closed | State::Holding => {
+                ForwardError::NeverSent("it does not answer".to_owned())
+            }
             State::Failed(why) => ForwardError::NeverSent(why.clone()),
         }
     }
@@ -164,7 +181,7 @@ impl ForwardStream {
         if task.as_ref().is_none_or(JoinHandle::is_finished) {
             let leader = Arc::clone(&self.leader);
             let queue = Arc::clone(&self.queue);
-            *task = Some(tokio::spawn(run(leader, self.silence, queue, Arc::clone(&self.state))));
+            *task = Some(tokio::spawn(run(leader, self.on_stall, queue, Arc::clone(&self.state))));
         }
     }
 }
@@ -172,7 +189,7 @@ impl ForwardStream {
 /// Opens a connection whenever requests wait and there is none, until the leader is deposed.
 async fn run(
     leader: Arc<Leader>,
-    silence: Duration,
+    on_stall: OnStall,
     queue: Arc<ForwardQueue>,
     state: Arc<Mutex<State>>,
 ) {
@@ -183,18 +200,25 @@ async fn run(
             // A member that reports a failure may get no request until it has recovered.
             () = time::sleep(leader.election_timeout / 2), if has_failed => {}
         }
-        let opened =
-            time::timeout(leader.election_timeout * 2, Connection::open(&leader, silence)).await;
-        opened.unwrap_or_else(|_| Err(CallError::Failed("it does not answer".to_owned())))
+        Connection::open(&leader).await
     };
     while let Some(opened) = leader.deposed.run_until_cancelled(open()).await {
         match opened {
-            Ok((mut connection, writer)) => {
-                *state.lock() = State::Open;
-                match connection.feed(&queue, writer).await {
-                    // In a task of its own, so that the next connection need not wait.
-                    Ok(()) => drop(tokio::spawn(connection.drain())),
-                    Err(error) => connection.fail(&interrupted(&error)),
+            Ok(opened) => {
+                let mut next = Some(opened);
+                while let Some((mut connection, writer)) = next.take() {
+                    match connection.feed(&queue, &state, on_stall, writer).await {
+                        Ok(Some(successor)) if on_stall == OnStall::Fail => {
+                            connection.fail(&interrupted(&io::ErrorKind::TimedOut.into()));
+                            next = Some(successor);
+                        }
+                        Ok(successor) => {
+                            // In a task of its own, so that the next connection need not wait.
+                            tokio::spawn(connection.drain());
+                            next = successor;
+                        }
+                        Err(error) => connection.fail(&interrupted(&error)),
+                    }
                 }
                 *state.lock() = State::Closed;
             }
@@ -212,6 +236,9 @@ async fn run(
     }
 }
 
+/// A new connection, and the sender of its bytes.
+type Opened = (Connection, mpsc::Sender<Bytes>);
+
 /// Connection that the leader has accepted.
 struct Connection {
     leader: Arc<Leader>,
@@ -220,8 +247,8 @@ struct Connection {
     answers: FrameReader,
     /// Time of the last frame from the leader.
     heard: Instant,
-    /// Start of the stream of raft messages that was open when the leader accepted this one.
-    raft_stream_since: Option<std::time::Instant>,
+    /// Start of the stream of raft messages that was open at the last attempt to connect.
+    raft_stream_since: Option<Instant>,
     next_place: u32,
     /// Size and caller of each request that was sent, by its place.
     unanswered: HashMap<u32, (usize, oneshot::Sender<ForwardResult>)>,
@@ -229,11 +256,23 @@ struct Connection {
 }
 
 impl Connection {
-    /// Returns a new connection, and the sender of its bytes.
-    async fn open(
-        leader: &Arc<Leader>,
-        silence: Duration,
-    ) -> Result<(Self, mpsc::Sender<Bytes>), CallError> {
+    /// Opens a connection within two election timeouts.
+    async fn open(leader: &Arc<Leader>) -> Result<Opened, CallError> {
+        let opened = time::timeout(leader.election_timeout * 2, Self::connect(leader)).await;
+        opened.unwrap_or_else(|_| Err(CallError::Failed("it does not answer".to_owned())))
+    }
+
+    /// Opens a connection in place of one that seems stalled. Pauses after a failure, because the next
+    /// attempt may follow at once.
+    async fn open_successor(leader: Arc<Leader>) -> Option<Opened> {
+        let opened = Self::open(&leader).await.ok();
+        if opened.is_none() {
+            time::sleep(leader.election_timeout / 10).await;
+        }
+        opened
+    }
+
+    async fn connect(leader: &Arc<Leader>) -> Result<Opened, CallError> {
         let url = leader.url().map_err(CallError::NotConnected)?;
         let (writer, mut batches) = mpsc::channel(1);
         let batches = stream::poll_fn(move |cx| batches.poll_recv(cx));
@@ -246,13 +285,14 @@ impl Connection {
             return Err(client::refusal(response, Some(identity.cluster_id)).await);
         }
         let body = Body::new(reqwest::Body::from(response)).into_data_stream();
+        let silence = leader.election_timeout * SILENT_ELECTIONS;
         let connection = Self {
             leader: Arc::clone(leader),
             url,
             lapse,
             answers: FrameReader::new(body, MAX_ANSWER_BYTES, silence),
             heard: Instant::now(),
-            raft_stream_since: leader.directory.connected_since(leader.id),
+            raft_stream_since: leader.raft_stream_since(),
             next_place: 0,
             unanswered: HashMap::new(),
             unanswered_bytes: 0,
@@ -261,12 +301,32 @@ impl Connection {
     }
 
     /// Sends requests and delivers answers. Returns when no further request may take this
-    /// connection: it seems stalled, the leader is deposed or has moved, or its certificate has lapsed.
-    async fn feed(&mut self, queue: &ForwardQueue, writer: mpsc::Sender<Bytes>) -> io::Result<()> {
+    /// connection: the leader is deposed or has moved, its certificate has lapsed, or a successor is open.
+    async fn feed(
+        &mut self,
+        queue: &ForwardQueue,
+        state: &Mutex<State>,
+        on_stall: OnStall,
+        writer: mpsc::Sender<Bytes>,
+    ) -> io::Result<Option<Opened>> {
         let mut deposed = pin!(self.leader.deposed.clone().cancelled_owned());
         let mut lapsed = pin!(self.lapse.clone().occurred());
+        let mut successor = pin!(Fuse::terminated());
+        let mut raft_stream_at_attempt = None;
         loop {
-            let may_send = self.may_send();
+            let seems_stalled = self.seems_stalled();
+            let is_holding = seems_stalled || self.is_leader_silent();
+            *state.lock() = if is_holding { State::Holding } else { State::Open };
+            let may_repeat = on_stall == OnStall::Fail && !self.unanswered.is_empty();
+            let overdue = self.heard + self.leader.election_timeout;
+            let successor_needed = async {
+                match (seems_stalled, may_repeat) {
+                    (true, true) => {}
+                    (true, false) => queue.filled().await,
+                    (false, true) => time::sleep_until(overdue).await,
+                    (false, false) => pending().await,
+                }
+            };
             let writable = async {
                 queue.filled().await;
                 // Requests often arrive together. Yielding lets other ready tasks queue theirs.
@@ -277,17 +337,26 @@ impl Connection {
                 // The end of the connection is seen first, so that no request is sent into it.
                 biased;
                 frame = self.answers.next() => self.deliver(frame?)?,
-                () = &mut deposed => return Ok(()),
-                _ = &mut lapsed => return Ok(()),
+                () = &mut deposed => return Ok(None),
+                _ = &mut lapsed => return Ok(None),
+                opened = &mut successor => match opened {
+                    Some(opened) => return Ok(Some(opened)),
+                    // Perhaps only new connections fail, so this one serves while it is not silent.
+                    None => self.raft_stream_since = raft_stream_at_attempt,
+                },
+                () = successor_needed, if successor.is_terminated() => {
+                    raft_stream_at_attempt = self.leader.raft_stream_since();
+                    successor.set(Self::open_successor(Arc::clone(&self.leader)).fuse());
+                }
                 // After a cut, raft's messages may return long before this connection's.
-                () = self.leader.message_arrived.notified(), if !may_send => {}
-                permit = writable, if may_send => {
+                () = self.leader.message_arrived.notified(), if is_holding => {}
+                permit = writable, if !is_holding && self.has_room() => {
                     let permit = permit.map_err(|_| io::ErrorKind::BrokenPipe)?;
-                    if self.seems_stalled() || self.leader.url().as_ref() != Ok(&self.url) {
-                        return Ok(());
+                    if self.leader.url().as_ref() != Ok(&self.url) {
+                        return Ok(None);
                     }
-                    // The leader may have fallen silent during the wait.
-                    if self.may_send() {
+                    // The connection or the leader may have fallen silent during the wait.
+                    if !self.seems_stalled() && !self.is_leader_silent() {
                         permit.send(self.take_batch(queue));
                     }
                 }
@@ -295,14 +364,15 @@ impl Connection {
         }
     }
 
-    /// Returns whether there is room for a request, and the leader seems to be there. Requests
-    /// that wait for a silent leader can go to the next one; those that were sent cannot.
-    fn may_send(&self) -> bool {
+    fn has_room(&self) -> bool {
+        self.unanswered.len() < MAX_UNANSWERED && self.unanswered_bytes < MAX_UNANSWERED_BYTES
+    }
+
+    /// Returns whether the leader owes an answer and sends nothing. Requests that wait for a silent
+    /// leader can go to the next one; those that were sent cannot.
+    fn is_leader_silent(&self) -> bool {
         let silent_for = self.heard.max(self.leader.heard()).elapsed();
-        self.unanswered.is_empty()
-            || (self.unanswered.len() < MAX_UNANSWERED
-                && self.unanswered_bytes < MAX_UNANSWERED_BYTES
-                && silent_for < self.leader.election_timeout / 4)
+        !self.unanswered.is_empty() && silent_for >= self.leader.election_timeout / 4
     }
 
     /// Returns whether a keep-alive is overdue, or raft's stream to the leader has broken or reopened.
@@ -310,7 +380,7 @@ impl Connection {
     /// forgotten the connection. So a new one is quicker, and leaves fewer outcomes unknown.
     fn seems_stalled(&self) -> bool {
         self.heard.elapsed() > self.leader.election_timeout
-            || self.leader.directory.connected_since(self.leader.id) != self.raft_stream_since
+            || self.leader.raft_stream_since() != self.raft_stream_since
     }
 
     /// Takes requests from the queue, and returns their frames.

@@ -38,7 +38,7 @@ use tokio_util::sync::CancellationToken;
 use super::{
     client::{self, CallError, ForwardError, PeerClient},
     directory::Directory,
-    forward_stream::{ForwardStream, LEASE_SILENT_ELECTIONS, SILENT_ELECTIONS},
+    forward_stream::{ForwardStream, OnStall},
 };
 use crate::proto::{ForwardRequest, ForwardResponse, forward_request::Request};
 
@@ -105,8 +105,8 @@ impl Forwarder {
             lacks_streams: AtomicBool::new(false),
         });
         Arc::new(Self {
-            commands: ForwardStream::new(Arc::clone(&leader), SILENT_ELECTIONS),
-            leases: ForwardStream::new(Arc::clone(&leader), LEASE_SILENT_ELECTIONS),
+            commands: ForwardStream::new(Arc::clone(&leader), OnStall::Wait),
+            leases: ForwardStream::new(Arc::clone(&leader), OnStall::Fail),
             leader,
             forwards: Semaphore::new(MAX_FORWARDS),
             lease_forwards: Semaphore::new(MAX_LEASE_FORWARDS),
@@ -204,6 +204,11 @@ impl Leader {
     /// Returns the time of the leader's last raft message of its term.
     pub fn heard(&self) -> Instant {
         *self.heard.lock()
+    }
+
+    /// Returns when the stream of raft messages to the leader was opened, if it is open.
+    pub fn raft_stream_since(&self) -> Option<Instant> {
+        self.directory.connected_since(self.id).map(Instant::from_std)
     }
 
     /// Makes all later requests take one call each.

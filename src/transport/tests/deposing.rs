@@ -62,6 +62,22 @@ async fn commands_take_a_new_connection_whenever_rafts_stream_has_changed() {
 }
 
 #[tokio::test]
+async fn a_connection_serves_on_if_no_successor_can_be_opened() {
+    let mut leader = FakeLeader::start(TIMEOUT);
+    let mut stream = leader.open(command(1)).await;
+    stream.answer(0, &command(1));
+    assert_eq!(leader.next_result().await, Ok(echo(&command(1))));
+    leader.refuse_new_streams();
+    leader.directory.set_link(2, leader.directory.peer_url(2).as_deref());
+    leader.forwarder.note_message();
+    let held = leader.forwarder.forward(command(2), Duration::from_millis(200)).await;
+    assert!(matches!(held, Err(ForwardError::NeverSent(_))), "{held:?}");
+    leader.send(command(3));
+    assert_eq!(stream.request().await, Some(command(3)));
+    assert_eq!(leader.forwarder.failure(), None);
+}
+
+#[tokio::test]
 async fn a_keep_alive_gives_up_a_silent_connection_before_a_command_does() {
     let mut leader = FakeLeader::start(Duration::from_secs(2));
     let commands = leader.open(command(1)).await;

@@ -86,16 +86,21 @@ impl FakeLeader {
         let accept = move |body: Body| async move {
             let (answers, mut pieces) = mpsc::unbounded_channel::<Bytes>();
             let requests = FrameReader::new(body.into_data_stream(), MAX_FRAME_BYTES, TIMEOUT);
-            assert!(accepted.send(Accepted { requests, answers }).is_ok(), "the test listens");
+            let is_accepted = accepted.send(Accepted { requests, answers }).is_ok();
+            let status = if is_accepted { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
             let pieces = move |cx: &mut std::task::Context<'_>| {
                 pieces.poll_recv(cx).map(|piece| piece.map(Ok::<_, Infallible>))
             };
-            Body::from_stream(stream::poll_fn(pieces))
+            (status, Body::from_stream(stream::poll_fn(pieces)))
         };
         let url = serve(Router::new().route(forward_stream::PATH, post(accept)));
         let directory = Directory::new(identity(1), members(&[(2, &url)], &[]));
         let forwarder = Forwarder::new(2, client(), directory.clone(), election_timeout);
         Self { forwarder, directory, streams, requests: JoinSet::new() }
+    }
+
+    pub fn refuse_new_streams(&mut self) {
+        self.streams.close();
     }
 
     pub fn send(&mut self, request: ForwardRequest) {
