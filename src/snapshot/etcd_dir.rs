@@ -155,9 +155,12 @@ impl EtcdDir {
         Ok(Self { root: root.to_owned(), database, wal, _lock: lock })
     }
 
-    /// Returns whether a `--wal-dir` holds files of etcd's log.
-    pub(crate) fn has_log(wal_dir: &Path) -> bool {
-        wal::files(wal_dir).is_ok_and(|files| !files.is_empty())
+    /// Returns whether a `--wal-dir` holds files of etcd's log, or is closed to this user as etcd leaves it.
+    pub(crate) fn may_have_log(wal_dir: &Path) -> bool {
+        match wal::files(wal_dir) {
+            Ok(files) => !files.is_empty(),
+            Err(cause) => cause.kind() == ErrorKind::PermissionDenied,
+        }
     }
 
     /// Returns whether the directory is as `etcdutl snapshot restore` made it.

@@ -81,14 +81,17 @@ pub(super) fn identify(given: &mut Given, config: &mut Config) -> Result<(), Fat
 /// their disk is not mounted. The log outlasts an import, so it must not keep a member from healing.
 fn check_no_etcd_log(given: &Given, config: &Config) -> Result<(), Fatal> {
     let wal_dir = given.value("wal-dir");
-    if config.healing.is_some() || !EtcdDir::has_log(Path::new(wal_dir)) {
+    if config.healing.is_some() || !EtcdDir::may_have_log(Path::new(wal_dir)) {
         return Ok(());
     }
     let data_dir = config.data_dir.display();
     Err(Fatal::new(
-        format!("--wal-dir {wal_dir} holds the log of an etcd, but {data_dir} holds no data"),
-        "import that etcd with `metastore snapshot import`, or mount the disk; to start without its \
-         data, leave out --wal-dir",
+        format!(
+            "--wal-dir {wal_dir} holds the log of an etcd or cannot be read, and {data_dir} has no data"
+        ),
+        "mount the disk, or run `metastore snapshot import` if the cluster is still etcd's; if this \
+         member was wiped after that, remove it and add it again; to found an empty cluster, leave \
+         out --wal-dir",
     ))
 }
 
