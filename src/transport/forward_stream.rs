@@ -78,7 +78,7 @@ const BATCH_ANSWERS: usize = 512;
 /// into a connection that it no longer reads.
 const SILENT_ELECTIONS: u32 = 5;
 
-/// What becomes of the requests that were sent on a connection that stalls.
+/// Handling of the requests that were sent on a connection that stalls.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum OnStall {
     /// They wait for their answers, because they cannot be repeated.

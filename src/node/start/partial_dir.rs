@@ -37,7 +37,7 @@ pub(super) struct PartialDir {
     on_drop: Cleanup,
 }
 
-/// What becomes of a [`PartialDir`] when it is dropped.
+/// Cleanup that a [`PartialDir`] does when it is dropped.
 enum Cleanup {
     /// This attempt has made the directory, and deletes it.
     Delete,
