@@ -81,9 +81,14 @@ impl ForwardQueue {
         withdrawn.is_some()
     }
 
+    /// Returns whether no request waits.
+    pub fn is_empty(&self) -> bool {
+        self.state.lock().waiting.is_empty()
+    }
+
     /// Waits until the queue is not empty.
     pub async fn filled(&self) {
-        while self.state.lock().waiting.is_empty() {
+        while self.is_empty() {
             self.entered.notified().await;
         }
     }

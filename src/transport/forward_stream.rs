@@ -8,23 +8,16 @@
 //! request that has left the [`ForwardQueue`] and gets no answer has an unknown outcome. Both ends
 //! send keep-alives, and give up on a connection that stays silent.
 
+mod liveness;
+
 use std::{
-    collections::HashMap,
-    convert::Infallible,
-    future::{pending, ready},
-    io, iter,
-    pin::pin,
-    sync::Arc,
+    collections::HashMap, convert::Infallible, future::ready, io, iter, pin::pin, sync::Arc,
     time::Duration,
 };
 
 use axum::body::Body;
 use bytes::{Bytes, BytesMut};
-use futures_util::{
-    FutureExt as _, Stream, StreamExt as _,
-    future::{Fuse, FusedFuture as _},
-    stream,
-};
+use futures_util::{FutureExt as _, Stream, StreamExt as _, future::Fuse, stream};
 use parking_lot::Mutex;
 use prost::Message as _;
 use reqwest::StatusCode;
@@ -34,6 +27,8 @@ use tokio::{
     time::{self, Instant},
 };
 
+pub(super) use self::liveness::OnStall;
+use self::liveness::{HoldUntil, Liveness, Observation, Plan};
 use super::{
     PeerService, ServerOptions, Verdict,
     client::{self, CallError, ForwardError, MAX_ANSWER_BYTES},
@@ -77,15 +72,6 @@ const BATCH_ANSWERS: usize = 512;
 /// shares a runtime with its clients. The leader waits twice as long, so that no request is sent
 /// into a connection that it no longer reads.
 const SILENT_ELECTIONS: u32 = 5;
-
-/// Handling of the requests that were sent on a connection that stalls.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum OnStall {
-    /// They wait for their answers, because they cannot be repeated.
-    Wait,
-    /// They fail as soon as another connection is open, so that their callers repeat them there.
-    Fail,
-}
 
 /// State of a stream's connection.
 #[derive(Debug, Default)]
@@ -200,7 +186,7 @@ async fn run(
             // A member that reports a failure may get no request until it has recovered.
             () = time::sleep(leader.election_timeout / 2), if has_failed => {}
         }
-        Connection::open(&leader).await
+        Connection::open(&leader, on_stall).await
     };
     while let Some(opened) = leader.deposed.run_until_cancelled(open()).await {
         match opened {
@@ -245,10 +231,7 @@ struct Connection {
     url: String,
     lapse: Lapse,
     answers: FrameReader,
-    /// Time of the last frame from the leader.
-    heard: Instant,
-    /// Start of the stream of raft messages that was open at the last attempt to connect.
-    raft_stream_since: Option<Instant>,
+    liveness: Liveness,
     next_place: u32,
     /// Size and caller of each request that was sent, by its place.
     unanswered: HashMap<u32, (usize, oneshot::Sender<ForwardResult>)>,
@@ -257,22 +240,23 @@ struct Connection {
 
 impl Connection {
     /// Opens a connection within two election timeouts.
-    async fn open(leader: &Arc<Leader>) -> Result<Opened, CallError> {
-        let opened = time::timeout(leader.election_timeout * 2, Self::connect(leader)).await;
+    async fn open(leader: &Arc<Leader>, on_stall: OnStall) -> Result<Opened, CallError> {
+        let opened =
+            time::timeout(leader.election_timeout * 2, Self::connect(leader, on_stall)).await;
         opened.unwrap_or_else(|_| Err(CallError::Failed("it does not answer".to_owned())))
     }
 
     /// Opens a connection in place of one that seems stalled. Pauses after a failure, because the next
     /// attempt may follow at once.
-    async fn open_successor(leader: Arc<Leader>) -> Option<Opened> {
-        let opened = Self::open(&leader).await.ok();
+    async fn open_successor(leader: Arc<Leader>, on_stall: OnStall) -> Option<Opened> {
+        let opened = Self::open(&leader, on_stall).await.ok();
         if opened.is_none() {
             time::sleep(leader.election_timeout / 10).await;
         }
         opened
     }
 
-    async fn connect(leader: &Arc<Leader>) -> Result<Opened, CallError> {
+    async fn connect(leader: &Arc<Leader>, on_stall: OnStall) -> Result<Opened, CallError> {
         let url = leader.url().map_err(CallError::NotConnected)?;
         let (writer, mut batches) = mpsc::channel(1);
         let batches = stream::poll_fn(move |cx| batches.poll_recv(cx));
@@ -291,8 +275,12 @@ impl Connection {
             url,
             lapse,
             answers: FrameReader::new(body, MAX_ANSWER_BYTES, silence),
-            heard: Instant::now(),
-            raft_stream_since: leader.raft_stream_since(),
+            liveness: Liveness::new(
+                leader.election_timeout,
+                on_stall,
+                Instant::now(),
+                leader.raft_stream_since(),
+            ),
             next_place: 0,
             unanswered: HashMap::new(),
             unanswered_bytes: 0,
@@ -312,21 +300,17 @@ impl Connection {
         let mut deposed = pin!(self.leader.deposed.clone().cancelled_owned());
         let mut lapsed = pin!(self.lapse.clone().occurred());
         let mut successor = pin!(Fuse::terminated());
-        let mut raft_stream_at_attempt = None;
+        let mut review = pin!(time::sleep(Duration::ZERO));
         loop {
-            let seems_stalled = self.seems_stalled();
-            let is_holding = seems_stalled || self.is_leader_silent();
-            *state.lock() = if is_holding { State::Holding } else { State::Open };
-            let may_repeat = on_stall == OnStall::Fail && !self.unanswered.is_empty();
-            let overdue = self.heard + self.leader.election_timeout;
-            let successor_needed = async {
-                match (seems_stalled, may_repeat) {
-                    (true, true) => {}
-                    (true, false) => queue.filled().await,
-                    (false, true) => time::sleep_until(overdue).await,
-                    (false, false) => pending().await,
-                }
-            };
+            let seen = self.observe(queue);
+            let Plan { hold, opens_successor, review_at } = self.liveness.plan(&seen);
+            *state.lock() = if hold.is_some() { State::Holding } else { State::Open };
+            if opens_successor {
+                successor.set(Self::open_successor(Arc::clone(&self.leader), on_stall).fuse());
+            }
+            if let Some(at) = review_at {
+                review.as_mut().reset(at);
+            }
             let writable = async {
                 queue.filled().await;
                 // Requests often arrive together. Yielding lets other ready tasks queue theirs.
@@ -341,22 +325,18 @@ impl Connection {
                 _ = &mut lapsed => return Ok(None),
                 opened = &mut successor => match opened {
                     Some(opened) => return Ok(Some(opened)),
-                    // Perhaps only new connections fail, so this one serves while it is not silent.
-                    None => self.raft_stream_since = raft_stream_at_attempt,
+                    None => self.liveness.note_failed_attempt(&self.observe(queue)),
                 },
-                () = successor_needed, if successor.is_terminated() => {
-                    raft_stream_at_attempt = self.leader.raft_stream_since();
-                    successor.set(Self::open_successor(Arc::clone(&self.leader)).fuse());
-                }
-                // After a cut, raft's messages may return long before this connection's.
-                () = self.leader.message_arrived.notified(), if is_holding => {}
-                permit = writable, if !is_holding && self.has_room() => {
+                () = &mut review, if review_at.is_some() => {}
+                () = queue.filled(), if hold == Some(HoldUntil::Request) => {}
+                () = self.leader.message_arrived.notified(), if hold == Some(HoldUntil::RaftMessage) => {}
+                permit = writable, if hold.is_none() && self.has_room() => {
                     let permit = permit.map_err(|_| io::ErrorKind::BrokenPipe)?;
                     if self.leader.url().as_ref() != Ok(&self.url) {
                         return Ok(None);
                     }
                     // The connection or the leader may have fallen silent during the wait.
-                    if !self.seems_stalled() && !self.is_leader_silent() {
+                    if self.liveness.may_send(&self.observe(queue)) {
                         permit.send(self.take_batch(queue));
                     }
                 }
@@ -368,19 +348,14 @@ impl Connection {
         self.unanswered.len() < MAX_UNANSWERED && self.unanswered_bytes < MAX_UNANSWERED_BYTES
     }
 
-    /// Returns whether the leader owes an answer and sends nothing. Requests that wait for a silent
-    /// leader can go to the next one; those that were sent cannot.
-    fn is_leader_silent(&self) -> bool {
-        let silent_for = self.heard.max(self.leader.heard()).elapsed();
-        !self.unanswered.is_empty() && silent_for >= self.leader.election_timeout / 4
-    }
-
-    /// Returns whether a keep-alive is overdue, or raft's stream to the leader has broken or reopened.
-    /// TCP doubles its pause after each loss, in each direction by itself, and a firewall may have
-    /// forgotten the connection. So a new one is quicker, and leaves fewer outcomes unknown.
-    fn seems_stalled(&self) -> bool {
-        self.heard.elapsed() > self.leader.election_timeout
-            || self.leader.raft_stream_since() != self.raft_stream_since
+    fn observe(&self, queue: &ForwardQueue) -> Observation {
+        Observation {
+            now: Instant::now(),
+            leader_heard: self.leader.heard(),
+            raft_stream_since: self.leader.raft_stream_since(),
+            has_queued: !queue.is_empty(),
+            has_unanswered: !self.unanswered.is_empty(),
+        }
     }
 
     /// Takes requests from the queue, and returns their frames.
@@ -398,7 +373,7 @@ impl Connection {
     /// Passes the answer in a frame to its caller. Fails at the end of the stream.
     fn deliver(&mut self, frame: Option<BytesMut>) -> io::Result<()> {
         let frame = frame.ok_or(io::ErrorKind::UnexpectedEof)?;
-        self.heard = Instant::now();
+        self.liveness.note_frame(Instant::now());
         // A keep-alive decodes as an answer without a response.
         let ForwardAnswer { place, response } = ForwardAnswer::decode(frame.freeze())?;
         if let Some(response) = response

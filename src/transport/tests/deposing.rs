@@ -4,7 +4,7 @@ use super::{
     forwarding::{FakeLeader, command},
     *,
 };
-use crate::transport::ForwardError;
+use crate::transport::{ForwardError, forward_stream::MAX_UNANSWERED};
 
 #[tokio::test]
 async fn a_silent_leader_gets_no_more_commands_and_its_deposal_ends_the_wait_for_the_others() {
@@ -45,6 +45,28 @@ async fn a_stalled_connection_gets_no_more_commands_and_may_still_answer() {
     assert_eq!(stalled.request().await, None);
     stalled.answer(0, &command(1));
     assert_eq!(leader.next_result().await, Ok(echo(&command(1))));
+}
+
+#[tokio::test]
+async fn a_full_connection_that_stalls_is_replaced_before_it_is_given_up() {
+    let mut leader = FakeLeader::start(Duration::from_secs(3));
+    let forwarder = Arc::clone(&leader.forwarder);
+    let heartbeats = tokio::spawn(async move {
+        let mut ticks = tokio::time::interval(Duration::from_millis(100));
+        loop {
+            ticks.tick().await;
+            forwarder.note_message();
+        }
+    });
+    let mut full = leader.open(command(1)).await;
+    (1..MAX_UNANSWERED).for_each(|_| leader.send(command(1)));
+    for _ in 1..MAX_UNANSWERED {
+        full.request().await.expect("a request");
+    }
+    let _fresh = leader.open(command(2)).await;
+    full.answer(0, &command(1));
+    assert_eq!(leader.next_result().await, Ok(echo(&command(1))));
+    heartbeats.abort();
 }
 
 #[tokio::test]
