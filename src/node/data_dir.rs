@@ -12,6 +12,9 @@
 //! Its state directories other than the live one, and all snapshots, are deleted at start. Only a
 //! snapshot that has arrived in part stays, so that its transfer can resume.
 
+#[cfg(test)]
+mod manifest_tests;
+
 use std::{
     collections::BTreeMap,
     fs,
@@ -118,22 +121,31 @@ impl DataDir {
     }
 
     /// Opens the raft database. RocksDB then deletes whatever follows a damaged record, so a log that
-    /// the watermark would refuse is refused first: it may be the only copy, or was only misread.
+    /// would be refused anyway is refused first: it may be the only copy, or was only misread.
     pub fn open_raft(&self) -> Result<RocksEngine, Fatal> {
         let dir = self.root.join(RAFT);
         RocksEngine::open_checked(&dir, Kind::Raft, &self.budget, || {
             // The log of a running member would seem to be behind its watermark.
             let _lock = lock_database(&self.root)?;
-            if let Some(Ok(log)) = probe::raft_database(&dir).map(|raft| Recovered::read(&raft)) {
-                Watermark::check(&self.watermark(), &log)?;
-            }
-            Ok(())
+            let log = match probe::raft_database(&dir) {
+                Some(raft) => Recovered::read(&raft)?,
+                // RocksDB would create the missing column families empty.
+                None if probe::family_names(&dir).is_ok() && !own_files::holds_log(&self.root) => {
+                    Recovered::default()
+                }
+                // RocksDB fails for the same cause, and names it.
+                None => return Ok(()),
+            };
+            Watermark::check(&self.watermark(), &log)
         })
     }
 
     /// Opens the existing state database `name` at start. If it was received as a snapshot and
     /// never opened, its files are first verified against the hashes received with it.
-    pub fn open_state(&self, name: &str) -> Result<RocksEngine, Fatal> {
+    ///
+    /// The log has dropped its entries up to the index `truncated`. If a part of the manifest cannot be
+    /// read and the rest lacks those entries, the database is refused before RocksDB deletes their tables.
+    pub fn open_state(&self, name: &str, truncated: u64) -> Result<RocksEngine, Fatal> {
         let dir = self.root.join(name);
         if !dir.is_dir() {
             return Err(Fatal::corrupt(format!(
@@ -142,7 +154,16 @@ impl DataDir {
             )));
         }
         sums::verify_sums(&dir)?;
-        self.open_received(name)
+        sums::drop_sums(&dir)?;
+        RocksEngine::open_checked(&dir, Kind::State, &self.budget, || {
+            if probe::applied_index(&dir).unwrap_or_default() >= truncated {
+                return Ok(());
+            }
+            Err(Fatal::corrupt(format!(
+                "the manifest in {} breaks off before entry {truncated}, which the raft log has dropped",
+                dir.display()
+            )))
+        })
     }
 
     /// Opens the state database `name`, which was just received as a snapshot.
@@ -293,16 +314,16 @@ mod tests {
     #[test]
     fn checksums_of_a_received_state_are_verified_until_it_was_opened_once() {
         let (_root, data_dir, state) = received();
-        drop(data_dir.open_state("state-7").unwrap());
+        drop(data_dir.open_state("state-7", 7).unwrap());
         assert!(!state.join(sums::SUMS).exists());
-        drop(data_dir.open_state("state-7").unwrap());
+        drop(data_dir.open_state("state-7", 7).unwrap());
     }
 
     #[test]
     fn a_received_state_that_was_damaged_is_not_opened() {
         let (_root, data_dir, state) = received();
         fs::write(state.join("CURRENT"), "MANIFEST-000001\n").unwrap();
-        let refused = data_dir.open_state("state-7").unwrap_err();
+        let refused = data_dir.open_state("state-7", 7).unwrap_err();
         assert!(refused.what.starts_with("CURRENT in "), "{refused}");
         assert!(state.join(sums::SUMS).exists(), "it stays refused");
     }

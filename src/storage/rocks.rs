@@ -212,7 +212,7 @@ impl RocksEngine {
     }
 
     /// Like [`open`](Self::open), but first calls `check_loss` if RocksDB would delete a torn or
-    /// damaged tail of its log.
+    /// damaged tail of its log or its manifest.
     pub(crate) fn open_checked(
         dir: &Path,
         kind: Kind,
@@ -225,9 +225,12 @@ impl RocksEngine {
             refuse_overwritten(dir)?;
         }
         deferred_delete::go_on(dir);
-        let has_unread_tail = prepare_logs(dir)?;
-        if has_unread_tail {
+        let unread = prepare_logs(dir)?;
+        if unread.in_wal || unread.in_manifest {
             check_loss()?;
+        }
+        if unread.in_manifest {
+            probe::check_tables(dir)?;
         }
         let floor = Floor::default();
         let families = kind.families().iter().map(|&family| {

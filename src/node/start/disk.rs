@@ -167,7 +167,8 @@ impl Disk {
         let live = recovered.live_state.as_deref().ok_or_else(|| {
             Fatal::corrupt("the raft database does not name the current state directory")
         })?;
-        let machine = StateMachine::open(self.data_dir.open_state(live)?)?;
+        let machine =
+            StateMachine::open(self.data_dir.open_state(live, recovered.truncated.index)?)?;
         let cluster_id = machine.members().cluster_id;
         if cluster_id != identity.cluster_id && Marker::FORCING.read(&self.dir)?.is_some() {
             // A force stores a new cluster id in the state. The identity follows here, so that a

@@ -258,7 +258,7 @@ mod tests {
         let data_dir = DataDir::open(root).unwrap();
         let recovered = Recovered::read(&data_dir.open_raft().unwrap()).unwrap();
         assert_eq!(recovered.identity, Some(identity));
-        let state = data_dir.open_state(&recovered.live_state.unwrap()).unwrap();
+        let state = data_dir.open_state(&recovered.live_state.unwrap(), 0).unwrap();
         let members = StateMachine::open(state).unwrap().members();
         assert_eq!((members.cluster_id, members.members.len()), (identity.cluster_id, 1));
 

@@ -1,7 +1,7 @@
 //! Checks of RocksDB's log files, for the bytes that its own reader handles wrongly.
 //!
 //! Write-ahead logs (WAL) and the manifest share one format. RocksDB 11.8 stops at most damage in
-//! them, and the watermark then tells whether synced writes are missing. This module finds the three
+//! them, and the watermark then tells whether synced writes are missing. This module finds the four
 //! exceptions before RocksDB opens a database (`Reader::ReadPhysicalRecord` in `db/log_reader.cc`):
 //!
 //! | bytes | RocksDB | here |
@@ -9,6 +9,7 @@
 //! | a header of a recyclable type in a file that is not recycled | reads it again for ever, before it looks at the checksum | refused as damage |
 //! | a record without a log number in a recycled WAL | replays it | cut off |
 //! | a header of zeros, and a new record at the start of a later block | skips to that record without an error | turned into a header at which RocksDB stops |
+//! | a damaged length that reaches beyond the manifest | takes it for a torn write, and deletes the tables of all later edits | refused as damage |
 //!
 //! Earlier versions of metastore recycled WAL files. After the last record, such a file still
 //! contains bytes of its former use. A client's value among them can have the form of a record, and
@@ -42,20 +43,33 @@ const NUMBER_BYTES: usize = 4;
 /// Record types that begin a write: a whole one, and its first fragment.
 const BEGINNING_TYPES: [u8; 2] = [1, 2];
 
+/// Record types that end a write: a whole one, and its last fragment.
+const ENDING_TYPES: [u8; 2] = [1, 4];
+
 /// Header of an empty record with a wrong checksum.
 const INVALID_HEADER: [u8; HEADER_BYTES] = [0, 0, 0, 0, 0, 0, 1];
 
+/// Log files with bytes after their last replayable record. Those are a torn write or damage, and opening
+/// the database deletes them.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct UnreadTails {
+    /// Zeros do not count here, because space for a WAL is reserved ahead.
+    pub in_wal: bool,
+    /// The tables that only such bytes name are deleted with them.
+    pub in_manifest: bool,
+}
+
 /// Makes the log files in a directory safe for RocksDB to read, and keeps all their own records.
 ///
-/// Returns whether one has more than zeros after its last replayable record. That is a torn write or
-/// damage, and opening the database deletes it.
+/// Returns which of them RocksDB would read only in part.
 ///
 /// # Errors
 /// When a file has damage that RocksDB cannot get past, when it cannot be read or written, or when
 /// another process has the database open.
-pub(crate) fn prepare(dir: &Path) -> Result<bool, Fatal> {
+pub(crate) fn prepare(dir: &Path) -> Result<UnreadTails, Fatal> {
     check_manifest(dir)?;
-    let mut has_unread_tail = false;
+    let in_manifest = is_manifest_torn(dir)?;
+    let mut in_wal = false;
     for (number, path) in logs(dir) {
         let mut verdict = check(&path, number)?;
         if !verdict.is_safe() {
@@ -63,9 +77,9 @@ pub(crate) fn prepare(dir: &Path) -> Result<bool, Fatal> {
             // The first scan has not seen what follows a hole.
             verdict = check(&path, number)?;
         }
-        has_unread_tail |= matches!(verdict, Verdict::UnreadTail);
+        in_wal |= matches!(verdict, Verdict::UnreadTail);
     }
-    Ok(has_unread_tail)
+    Ok(UnreadTails { in_wal, in_manifest })
 }
 
 /// Makes RocksDB stop at the last record of a log that follows from those before it.
@@ -112,28 +126,70 @@ pub(super) fn check_manifest(dir: &Path) -> Result<(), Fatal> {
 pub(super) fn check_checkpoint_manifest(dir: &Path) -> Result<(), Fatal> {
     let Some((number, path)) = manifest(dir)? else { return Ok(()) };
     check_regular(&path)?;
-    match File::open(&path).and_then(|file| is_intact(file, number)) {
-        Ok(true) => Ok(()),
-        Ok(false) => Err(Fatal::corrupt(format!("{} has a damaged record", path.display()))),
+    match File::open(&path).and_then(|file| manifest_end(file, number)) {
+        Ok(ManifestEnd::Whole) => Ok(()),
+        Ok(_) => Err(damaged_record(&path)),
         Err(cause) => Err(fatal("open", &path, &cause.to_string())),
     }
 }
 
-/// Returns whether a manifest holds nothing but intact records, none of a recyclable type.
-fn is_intact(mut file: impl Read, number: u64) -> io::Result<bool> {
+/// Returns whether the manifest may end in a torn write. Refuses a record that surely is none.
+fn is_manifest_torn(dir: &Path) -> Result<bool, Fatal> {
+    let Some((number, path)) = manifest(dir)? else { return Ok(false) };
+    match File::open(&path).and_then(|file| manifest_end(file, number)) {
+        Ok(ManifestEnd::Whole) => Ok(false),
+        Ok(ManifestEnd::Torn) => Ok(true),
+        Ok(ManifestEnd::Damaged) => Err(damaged_record(&path)),
+        // RocksDB reports that, or the process that has replaced the file.
+        Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(false),
+        Err(cause) => Err(fatal("read", &path, &cause.to_string())),
+    }
+}
+
+fn damaged_record(path: &Path) -> Fatal {
+    Fatal::corrupt(format!("{} has a damaged record", path.display()))
+}
+
+/// Bytes that follow the intact records of a manifest.
+enum ManifestEnd {
+    /// There are none.
+    Whole,
+    /// They may be a write that a crash has interrupted.
+    Torn,
+    /// They are a record that was written whole.
+    Damaged,
+}
+
+/// Reads a manifest up to its first record that is not intact.
+fn manifest_end(mut file: impl Read, number: u64) -> io::Result<ManifestEnd> {
     let mut block = Vec::with_capacity(BLOCK_BYTES);
+    let mut is_edit_open = false;
     while file.by_ref().take(BLOCK_BYTES as u64).read_to_end(&mut block)? > 0 {
         let mut rest = &block[..];
-        while rest.len() >= HEADER_BYTES {
-            let Found::Record(bytes) = record(rest, number) else { return Ok(false) };
-            if is_numbered(rest[HEADER_BYTES - 1]) {
-                return Ok(false);
+        while let Some(&kind) = rest.get(HEADER_BYTES - 1) {
+            match record(rest, number) {
+                _ if is_numbered(kind) => return Ok(ManifestEnd::Damaged),
+                Found::Record(bytes) => rest = &rest[bytes..],
+                Found::Invalid if is_whole_at_any_length(rest) => return Ok(ManifestEnd::Damaged),
+                _ => return Ok(ManifestEnd::Torn),
             }
-            rest = &rest[bytes..];
+            is_edit_open = !ENDING_TYPES.contains(&kind);
         }
+        // Only a full block ends in padding.
+        is_edit_open |= !rest.is_empty() && block.len() < BLOCK_BYTES;
         block.clear();
     }
-    Ok(true)
+    Ok(if is_edit_open { ManifestEnd::Torn } else { ManifestEnd::Whole })
+}
+
+/// Returns whether the checksum of the record at the start of `rest` fits some length. The checksum
+/// covers the type and the content, but not the length.
+fn is_whole_at_any_length(rest: &[u8]) -> bool {
+    let mut checksum = 0;
+    rest.iter().skip(HEADER_BYTES - 1).any(|byte| {
+        checksum = crc32c::crc32c_append(checksum, &[*byte]);
+        rest.starts_with(&masked(checksum).to_le_bytes())
+    })
 }
 
 /// Returns the number and the path of the manifest in a directory.

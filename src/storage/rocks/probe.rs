@@ -12,6 +12,9 @@ use crate::{
     storage::{Family, Floor, keys},
 };
 
+/// Maximum number of open files. A database may have more tables than the process may open.
+const MAX_OPEN_FILES: i32 = 64;
+
 /// Returns the names of a database's column families. Reads only the manifest.
 ///
 /// # Errors
@@ -40,6 +43,20 @@ pub fn raft_database(dir: &Path) -> Option<RocksEngine> {
     Some(RocksEngine::new(db, dir, Kind::Raft, &Budget::default(), Floor::default()))
 }
 
+/// Checks that all tables of the manifest exist. One is missing if the edit of a compaction is lost.
+/// RocksDB looks at only a few when it opens a database (`VersionBuilder::Rep::LoadTableHandlers`), and
+/// deletes the compaction's output.
+pub(super) fn check_tables(dir: &Path) -> Result<(), Fatal> {
+    let db = DB::open_cf_for_read_only(&options(), dir, family_names(dir)?, false);
+    let tables = db.and_then(|db| db.live_files());
+    for table in tables.map_err(|cause| fatal("open", dir, cause.as_ref()))? {
+        // RocksDB returns the name with a leading slash.
+        let path = dir.join(table.name.trim_start_matches('/'));
+        path.metadata().map_err(|cause| fatal("open", &path, &cause.to_string()))?;
+    }
+    Ok(())
+}
+
 fn read_value(dir: &Path, family: Family, key: &[u8]) -> Option<Vec<u8>> {
     let db = open_read_only(dir, &[family])?;
     db.get_cf(db.cf_handle(family.name())?, key).ok()?
@@ -50,8 +67,15 @@ fn open_read_only(dir: &Path, families: &[Family]) -> Option<DB> {
     if !dir.is_dir() || !log_files::are_readable(dir) {
         return None;
     }
+    let names = families.iter().map(|family| family.name());
+    DB::open_cf_for_read_only(&options(), dir, names, false).ok()
+}
+
+fn options() -> Options {
     let mut options = Options::default();
     options.set_info_logger(InfoLogger::new_callback_logger(LogLevel::Fatal, |_, _| {}));
-    let names = families.iter().map(|family| family.name());
-    DB::open_cf_for_read_only(&options, dir, names, false).ok()
+    options.set_max_open_files(MAX_OPEN_FILES);
+    // As in `database_options`, so that the same logs are accepted.
+    options.set_atomic_flush(true);
+    options
 }
