@@ -44,6 +44,7 @@ mod forcing;
 mod healing;
 mod interface;
 mod lineage;
+mod listing;
 mod notices;
 mod standing;
 mod survey;
@@ -64,6 +65,7 @@ pub use forcing::forced_members;
 pub use healing::{Applicant, Damage, SetAsideCopy};
 pub use interface::{Effect, Event, Mark, Options, Plan, Replicated, Stored};
 pub use lineage::{Forks, Lineage};
+pub use listing::Listing;
 pub use survey::{Report, Survey, Unanswered};
 
 use bootstrap::Bootstrap;

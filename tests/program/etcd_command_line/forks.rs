@@ -123,6 +123,19 @@ async fn a_leftover_member_does_not_keep_a_majority_from_starting() {
 }
 
 #[tokio::test]
+async fn a_joining_member_takes_no_id_from_a_leftover() {
+    let site = Site::new();
+    drop(found(&site, [0, 1], "value").await);
+    let _forced = site.serve(0, &[FORCE]).await;
+    let _leftover = site.start(1, &[]);
+    doubts(&site, 1, SUPERSEDED).await;
+    // Only the leftover lists the third founder.
+    site.refuses(2, &[&site.cluster(3), EXISTING], "etcdctl member add").await;
+    let _joined = grow(&site, 2).await;
+    serves(&site, 2, "value").await;
+}
+
+#[tokio::test]
 async fn wiped_founders_wait_while_the_last_member_with_data_runs() {
     let site = Site::new();
     let [_survivor, wiped] = found(&site, [0, 1], "value").await;

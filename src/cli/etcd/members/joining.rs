@@ -1,15 +1,17 @@
 //! `--initial-cluster-state=existing`: asks the running cluster for this member's id.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
+use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use slog::{Discard, Logger};
 
 use super::initial::{Initial, first_missing};
 use crate::{
     config::Config,
     error::Fatal,
+    lifecycle::{Listing, Report, Survey},
     net::tls,
-    proto::{FoundingHello, Member, Members},
+    proto::{Member, Members},
     transport::{CallError, PeerClient},
 };
 
@@ -41,23 +43,34 @@ pub(super) fn find(listed: &Initial, config: &Config) -> Result<Initial, Fatal> 
     })
 }
 
+/// Asks all other members at once, so that a silent one delays no answer of a quorum.
 async fn ask(client: &PeerClient, listed: &Initial) -> Result<Initial, Fatal> {
     let others = listed.members.members.iter().filter(|member| member.id != listed.own.id);
+    let greet = |url: String| async move { (client.hello(&url).await, url) };
+    let mut answers: FuturesUnordered<_> = others.flat_map(Member::peer_urls).map(greet).collect();
+    let mut survey = Survey::default();
     let mut failures = Vec::new();
-    let mut mismatch = None;
-    let mut bound = None;
+    // Each list is compared only once, because that may resolve host names.
+    let mut comparisons = BTreeMap::new();
+    let mut found = None;
     let mut remedy = "mend that cause, and list the running members in --initial-cluster; \
         --initial-cluster-state=new is only for a cluster that has never run";
-    for url in others.flat_map(Member::peer_urls) {
-        let answer = client.hello(&url).await;
-        match answer.map(|hello| running_members(hello, &url)) {
-            Ok(Some(members)) => match compare(listed, members) {
-                Ok(found) if found.own.incarnation == 0 => return Ok(found),
-                // This start is a repeated one, or the answer is of a leftover or a lagging member.
-                Ok(found) => bound = bound.or(Some(found)),
-                Err(why) => mismatch = Some(format!("error validating peerURLs of {url}: {why}")),
-            },
-            Ok(None) => failures.push(format!("{url} belongs to no cluster yet")),
+    while !found.as_ref().is_some_and(Listing::is_awaited)
+        && let Some((answer, url)) = answers.next().await
+    {
+        match answer {
+            Ok(hello) if hello.cluster_id == 0 || hello.members.is_none() => {
+                failures.push(format!("{url} belongs to no cluster yet"));
+            }
+            Ok(hello) => {
+                // This shows only if no list counts.
+                failures.push(format!("{url} takes no part in its cluster, and logs why"));
+                survey.add(url, Ok(Report::new(hello, None)));
+                found = Listing::find(&survey, |url, members| {
+                    let comparison = comparisons.entry(url.to_owned());
+                    comparison.or_insert_with(|| compare(listed, members)).clone().ok()
+                });
+            }
             Err(CallError::Refused { status: 404, .. })
                 if client.etcd_members(&url).await.is_some() =>
             {
@@ -67,7 +80,12 @@ async fn ask(client: &PeerClient, listed: &Initial) -> Result<Initial, Fatal> {
             Err(error) => failures.push(format!("{url}: {error}")),
         }
     }
-    bound.ok_or_else(|| match mismatch {
+    failures.sort_unstable();
+    let mismatch = comparisons.into_iter().find_map(|(url, comparison)| {
+        Some(format!("error validating peerURLs of {url}: {}", comparison.err()?))
+    });
+    let found = found.map(|Listing { own, members, .. }| Initial { own, members });
+    found.ok_or_else(|| match mismatch {
         Some(what) => Fatal::new(what, "run `etcdctl member add`, and use the variables it prints"),
         None => Fatal::new(
             format!("cannot fetch cluster info from peer urls [{}]", failures.join("; ")),
@@ -76,26 +94,14 @@ async fn ask(client: &PeerClient, listed: &Initial) -> Result<Initial, Fatal> {
     })
 }
 
-/// Returns the members in the answer of a running member. Adds `url` to that member's URLs, because
-/// it may not listen at the listed ones yet.
-fn running_members(hello: FoundingHello, url: &String) -> Option<Members> {
-    let mut members = hello.members.filter(|_| hello.cluster_id != 0)?;
-    let sender = members.members.iter_mut().find(|member| member.id == hello.member_id);
-    if let Some(sender) = sender.filter(|sender| !sender.peer_urls().contains(url)) {
-        sender.more_peer_urls.push(url.clone());
-    }
-    Some(members)
-}
-
 /// Finds this member among those of the cluster. Unlike in etcd, the others may differ from the
 /// flags, so that an interrupted start can be repeated after a change of the members.
-fn compare(listed: &Initial, members: Members) -> Result<Initial, String> {
-    match counterpart(&listed.own, &members).cloned() {
-        Ok(own) => Ok(Initial { own, members }),
+fn compare(listed: &Initial, members: &Members) -> Result<Member, String> {
+    match counterpart(&listed.own, members).cloned() {
         Err(_) if listed.members.members.len() != members.members.len() => {
             Err("member count is unequal".to_owned())
         }
-        Err(why) => Err(why),
+        result => result,
     }
 }
 

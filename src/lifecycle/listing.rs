@@ -1,0 +1,61 @@
+//! Finds the id of a joining member whose flags name only its URLs.
+//!
+//! A leftover of a force or a restore, or a member that lags, may list those URLs under a former id.
+//! A member that took it would wait for a side that never binds it.
+
+use super::{Report, Survey};
+use crate::proto::{Member, Members};
+
+/// Entry of a joining member in the list of a running one.
+#[derive(Debug)]
+pub struct Listing {
+    /// The entry.
+    pub own: Member,
+    /// The whole list.
+    pub members: Members,
+    /// Whether a quorum of that side has answered.
+    pub has_quorum: bool,
+}
+
+impl Listing {
+    /// Returns the best entry that `locate` finds in the current lists, each with its sender's URL.
+    pub fn find(
+        survey: &Survey,
+        mut locate: impl FnMut(&str, &Members) -> Option<Member>,
+    ) -> Option<Self> {
+        let current = survey.reports().filter(|(_, report)| is_current(report, survey));
+        let listings = current.filter_map(|(url, report)| {
+            let members = with_answering_url(report, url);
+            let own = locate(url, &members)?;
+            Some(Self { own, members, has_quorum: survey.has_quorum(report, None) })
+        });
+        // A bound entry is right only if this start is a repeated one.
+        listings.max_by_key(|listing| (listing.has_quorum, listing.own.incarnation == 0))
+    }
+
+    /// Returns whether a working cluster waits for this member, so that no further answer is needed.
+    pub fn is_awaited(&self) -> bool {
+        self.has_quorum && self.own.incarnation == 0
+    }
+}
+
+/// Returns whether a member takes part, has its side's newest list, and is no leftover beside a quorum.
+fn is_current(report: &Report, survey: &Survey) -> bool {
+    let mut side = survey.side_of(report).filter(|peer| !peer.has_withdrawn());
+    let lags = side.any(|peer| peer.hello.applied_index > report.hello.applied_index);
+    let mut all_sides = survey.running(Some(report.hello.cluster_id));
+    let is_leftover =
+        !survey.has_quorum(report, None) && all_sides.any(|peer| survey.has_quorum(peer, None));
+    !report.has_no_part() && !lags && !is_leftover
+}
+
+/// Returns the members in a report. Adds `url` to those of its sender, because it may not listen at the
+/// listed ones yet.
+fn with_answering_url(report: &Report, url: &String) -> Members {
+    let mut members = report.members().clone();
+    let sender = members.members.iter_mut().find(|member| member.id == report.hello.member_id);
+    if let Some(sender) = sender.filter(|sender| !sender.peer_urls().contains(url)) {
+        sender.more_peer_urls.push(url.clone());
+    }
+    members
+}
