@@ -114,10 +114,17 @@ pub(super) fn open_restored(dir: &Path, wal_dir: Option<&str>) -> Result<EtcdDir
     member.check_visible()?;
     let dir = dir.display();
     let wal_flag = wal_dir.map(|dir| format!(" --wal-dir {dir}")).unwrap_or_default();
+    let if_restored = match cause.is_empty() {
+        true => "",
+        false => {
+            "after a restore, name the same --wal-dir as it did, or repeat it into an empty \
+                  directory if it failed; otherwise "
+        }
+    };
     Err(Fatal::new(
         format!("{dir} holds the data of an etcd, which has another format{cause}"),
         format!(
-            "stop all members, and import each: metastore snapshot import {dir}{wal_flag} \
+            "{if_restored}stop all members, and import each: metastore snapshot import {dir}{wal_flag} \
              --data-dir NEW"
         ),
     ))

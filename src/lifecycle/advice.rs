@@ -73,7 +73,8 @@ pub(super) fn other_origin(id: u64) -> Fatal {
     Fatal::new(
         format!("the cluster started from other data or other names than member {}", name(id)),
         "to replace that cluster, stop all its members first; to join it, keep this data directory \
-         aside, and start with an empty one and --initial-cluster-state=existing",
+         aside, and start with an empty one and --initial-cluster-state=existing (if this member has \
+         run there, remove it and add it again first)",
     )
 }
 
@@ -143,8 +144,11 @@ pub(super) fn outranked(id: u64, mark: Mark) -> String {
     let id = name(id);
     let (what, remedy) = match mark {
         Mark::FoundedTwice => (
-            format!("the cluster was founded twice: member {id} began without data, beside others"),
-            "start each member of this side again without its file `founded-twice`",
+            format!(
+                "the cluster was founded twice: the side of member {id} was founded empty, and has lost to another"
+            ),
+            "start each member of this side again without its file `founded-twice`; if those are no \
+             quorum, start this one once with --force-new-cluster",
         ),
         _ => (
             format!(

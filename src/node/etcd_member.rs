@@ -114,7 +114,7 @@ impl Parts {
             slog::warn!(self.logger, "server error";
                 "error" => "the member has been permanently removed from the cluster");
             slog::warn!(self.logger, "data-dir used by this member must be removed";
-                "exception" => "keep it if an earlier version of metastore has forced the cluster");
+                "exception" => "keep it if the cluster was forced while any member ran an earlier version of metastore");
         }
     }
 }

@@ -475,7 +475,11 @@ fn check_identity(config: &Config, recovered: &Recovered) -> Result<(), Fatal> {
                 identity.member_id,
                 config.id
             ),
-            format!("start it with --id {}, or name the right --data-dir", identity.member_id),
+            format!(
+                "start it with --id {} (as etcd: with the flags of its first start), or name the right \
+                 --data-dir; if that member was removed, keep its directory aside",
+                identity.member_id
+            ),
         )),
         _ => Ok(()),
     }

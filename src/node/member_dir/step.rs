@@ -79,13 +79,21 @@ impl Step {
 fn rename(from: &Path, to: &Path) -> Result<(), Fatal> {
     fs::rename(from, to).map_err(|cause| {
         let what = format!("cannot move {} to {}", from.display(), to.display());
-        let remedy = match cause.kind() {
-            ErrorKind::CrossesDevices => "move it there with mv, then start again",
+        match cause.kind() {
+            // Without `redirect_dir`, overlayfs renames no directory of a lower layer.
+            ErrorKind::CrossesDevices => Fatal::new(
+                format!(
+                    "{what}, because a mount point or a layer of an image is in the way: {cause}"
+                ),
+                "move it there with mv, then start again",
+            ),
             // No command can move a mount point itself.
-            ErrorKind::ResourceBusy => "mount it elsewhere and link to it, then start again",
-            _ => return Fatal::storage(what, cause),
-        };
-        Fatal::new(format!("{what}, because a mount point is in the way: {cause}"), remedy)
+            ErrorKind::ResourceBusy => Fatal::new(
+                format!("{what}, because a mount point is in the way: {cause}"),
+                "mount it elsewhere and link to it, then start again",
+            ),
+            _ => Fatal::storage(what, cause),
+        }
     })?;
     // The new name first: a power cut must not leave the file without any.
     sync_directory(parent(to))?;
