@@ -46,7 +46,9 @@ fn is_current(report: &Report, survey: &Survey) -> bool {
     let mut all_sides = survey.running(Some(report.hello.cluster_id));
     let is_leftover =
         !survey.has_quorum(report, None) && all_sides.any(|peer| survey.has_quorum(peer, None));
-    !report.has_no_part() && !lags && !is_leftover
+    !report.has_no_part()
+        && (!lags || mutant!(TakeIdFromOlderList))
+        && (!is_leftover || mutant!(TakeIdFromLeftover))
 }
 
 /// Returns the members in a report. Adds `url` to those of its sender, because it may not listen at the

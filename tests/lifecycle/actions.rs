@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use metastore::{
-    lifecycle::{Listing, Mark, Options, Plan, Report, Survey},
+    lifecycle::{Mark, Options, Plan},
     machine,
     proto::{Identity, Member, Members},
 };
@@ -199,7 +199,11 @@ impl World {
             if self.listed_by(leader, at).is_none()
                 && self.commit(leader, |it| it.members.push(added.clone()))
             {
-                self.check_listing(leader, &added);
+                assert_eq!(
+                    self.id_found_by(at, leader),
+                    Some(id),
+                    "rule 2: a joiner takes another id"
+                );
                 let listed = listed(&self.data_mut(leader).members());
                 let machine = &mut self.machines[at];
                 let plan = Plan::Join;
@@ -210,22 +214,6 @@ impl World {
             }
         }
         false
-    }
-
-    /// Checks that a member which knows only its URL finds the id under which `leader` has added it.
-    fn check_listing(&mut self, leader: usize, added: &Member) {
-        let mut survey = Survey::default();
-        for peer in Vec::from_iter(self.all().filter(|peer| self.reaches(leader, *peer))) {
-            survey.add(url(peer), Ok(Report::new(self.lifecycle(peer).hello(), None)));
-        }
-        let listing = Listing::find(&survey, |_, list| {
-            list.members.iter().find(|member| member.peer_url == added.peer_url).cloned()
-        });
-        assert_eq!(
-            listing.map(|it| it.own.id),
-            Some(added.id),
-            "rule 2: a joiner takes another id"
-        );
     }
 
     fn remove(&mut self, at: usize) -> bool {

@@ -8,6 +8,7 @@ mod actions;
 mod admission;
 mod beside_etcd;
 mod healing;
+mod listings;
 mod misplaced;
 mod older_copies;
 mod one_way;

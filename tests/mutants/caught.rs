@@ -107,6 +107,7 @@ enum Check {
     BesideEtcd,
     OneWay,
     OverlappingForces,
+    Listings,
     Healing,
     MachineModel,
     MachineScripts,
@@ -123,13 +124,14 @@ enum Check {
 }
 
 impl Check {
-    const ALL: [Self; 19] = [
+    const ALL: [Self; 20] = [
         Self::Simulator,
         Self::Lifecycle,
         Self::OlderCopies,
         Self::BesideEtcd,
         Self::OneWay,
         Self::OverlappingForces,
+        Self::Listings,
         Self::Healing,
         Self::MachineModel,
         Self::MachineScripts,
@@ -154,6 +156,7 @@ impl Check {
             Self::BesideEtcd => "lifecycle::beside_etcd::the_rules_hold_for_every_mix_with",
             Self::OneWay => "lifecycle::one_way::a_forced_side_without_a_quorum",
             Self::OverlappingForces => "lifecycle::overlapping_forces::one_force_keeps",
+            Self::Listings => "lifecycle::listings::",
             Self::Healing => "lifecycle::healing::",
             Self::MachineModel => "machine_model::the_state_machine_in_memory_matches_the_model",
             Self::MachineScripts => "machine_scripts::",
@@ -178,6 +181,7 @@ impl Check {
             Self::BesideEtcd => "beside_etcd",
             Self::OneWay => "one_way",
             Self::OverlappingForces => "overlapping_forces",
+            Self::Listings => "listings",
             Self::Healing => "healing",
             Self::MachineModel => "machine_model",
             Self::MachineScripts => "machine_scripts",
@@ -225,6 +229,7 @@ impl Check {
             Mutant::IgnoreEtcd => Self::BesideEtcd,
             Mutant::NotifyWithoutQuorum => Self::OneWay,
             Mutant::OvertakeLowerClaim => Self::OverlappingForces,
+            Mutant::TakeIdFromLeftover | Mutant::TakeIdFromOlderList => Self::Listings,
             Mutant::KeepLostIdentity
             | Mutant::DisplaceRunningMember
             | Mutant::ReplaceWithoutQuorum

@@ -146,6 +146,10 @@ mutants! {
     AbandonForce,
     /// A force goes ahead before an overlapping one of lower rank has deferred to it.
     OvertakeLowerClaim,
+    /// A joining member takes its id from a leftover beside a quorum.
+    TakeIdFromLeftover,
+    /// A joining member takes its id from a member that lags.
+    TakeIdFromOlderList,
     /// A joining member takes the binding from its own interrupted start for another's.
     DisownBinding,
     /// Members whose term histories have diverged count as one side.
