@@ -136,8 +136,22 @@ impl DataDir {
                 // RocksDB fails for the same cause, and names it.
                 None => return Ok(()),
             };
-            Watermark::check(&self.watermark(), &log)
+            Watermark::check(&self.watermark(), &log)?;
+            self.check_names_state(&log)
         })
+    }
+
+    /// Refuses a log that has a term, but no identity or no state. Those are rarely written, so they
+    /// may be lost with a table while all entries since the last truncation are still there.
+    fn check_names_state(&self, log: &Recovered) -> Result<(), Fatal> {
+        let has_state = log.live_state.as_ref().is_some_and(|name| self.root.join(name).is_dir());
+        if log.hard_state.term == 0 || (log.identity.is_some() && has_state) {
+            return Ok(());
+        }
+        Err(Fatal::corrupt(format!(
+            "the readable part of {} names no member, or a state directory that is missing",
+            self.root.join(RAFT).display()
+        )))
     }
 
     /// Opens the existing state database `name` at start. If it was received as a snapshot and
@@ -160,7 +174,8 @@ impl DataDir {
                 return Ok(());
             }
             Err(Fatal::corrupt(format!(
-                "the manifest in {} breaks off before entry {truncated}, which the raft log has dropped",
+                "the manifest in {} breaks off, and its intact part gives no state with entry \
+                 {truncated}, which the raft log has dropped",
                 dir.display()
             )))
         })

@@ -8,7 +8,7 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::{
-    proto::AppliedState,
+    proto::{AppliedState, Identity},
     raftlog::{LogWriter, Persist},
     storage::{Batch, Engine as _, Family, Reader as _, keys},
 };
@@ -29,18 +29,25 @@ fn empty() -> (TempDir, DataDir) {
 }
 
 /// Writes a log whose last entry is in no table yet. A restart, too, moves entries into tables.
-fn write_log(data_dir: &DataDir, restarts: bool) {
+fn write_log(data_dir: &DataDir, restarts: bool, truncates: bool) {
     let mut raft = data_dir.open_raft().unwrap();
+    let identity = Identity { cluster_id: 7, member_id: 1, incarnation: 9 };
+    raftlog::join(&raft, &identity, "state-0").unwrap();
     let hard_state = HardState { term: 1, ..HardState::default() };
     for index in 1..=LAST {
         if restarts {
             drop(raft);
             raft = data_dir.open_raft().unwrap();
         }
+        if index == LAST - 1 {
+            // A snapshot, too, changes the name of the state.
+            raftlog::join(&raft, &identity, STATE).unwrap();
+        }
         let log = Recovered::read(&raft).unwrap();
         let entries = vec![Entry { index, term: 1, ..Entry::default() }];
         let hard_state = Some(hard_state.clone());
-        let persist = Persist { entries, hard_state, sync: true, ..Persist::default() };
+        let compact = (truncates && index > 1).then_some(LogPosition { index: index - 1, term: 1 });
+        let persist = Persist { entries, compact, hard_state, sync: true, ..Persist::default() };
         LogWriter::new(raft.clone(), &log).write(&[persist]).unwrap();
     }
     let mut watermark = Watermark::open(data_dir.watermark(), &Recovered::default()).unwrap();
@@ -116,11 +123,13 @@ fn check_each_record(root: &Path, name: &str, read_all: impl Fn(&DataDir) -> Res
 
 #[test]
 fn a_damaged_manifest_costs_no_file_of_the_log() {
-    for restarts in [true, false] {
+    for (restarts, truncates) in [(true, false), (true, true), (false, false)] {
         let (root, data_dir) = empty();
-        write_log(&data_dir, restarts);
+        write_log(&data_dir, restarts, truncates);
         check_each_record(root.path(), RAFT, |data_dir| {
-            assert_eq!(Recovered::read(&data_dir.open_raft()?)?.last.index, LAST);
+            fs::create_dir(data_dir.root.join(STATE)).unwrap();
+            let log = Recovered::read(&data_dir.open_raft()?)?;
+            assert_eq!((log.last.index, log.live_state.as_deref()), (LAST, Some(STATE)));
             Ok(())
         });
     }
