@@ -136,6 +136,19 @@ async fn a_joining_member_takes_no_id_from_a_leftover() {
 }
 
 #[tokio::test]
+async fn a_joining_member_also_asks_the_members_that_its_flags_lack() {
+    let site = Site::new();
+    drop(found(&site, [0, 1], "value").await);
+    let _forced = site.serve(0, &[FORCE]).await;
+    let _leftover = site.start(1, &[]);
+    doubts(&site, 1, SUPERSEDED).await;
+    site.call(0, "cluster/member/add", json!({"peerURLs": [site.peer_url(2)]})).await;
+    let partial = format!("--initial-cluster=m1={},m2={}", site.peer_url(1), site.peer_url(2));
+    let _joined = site.serve(2, &[&partial, EXISTING]).await;
+    serves(&site, 2, "value").await;
+}
+
+#[tokio::test]
 async fn wiped_founders_wait_while_the_last_member_with_data_runs() {
     let site = Site::new();
     let [_survivor, wiped] = found(&site, [0, 1], "value").await;
