@@ -28,14 +28,14 @@ use std::{
 
 use parking_lot::Mutex;
 
-use super::member_dir::lock_database;
+use super::member_dir::retry_locked;
 use crate::{
     error::Fatal,
-    pinned_dir,
+    machine, pinned_dir,
     proto::LogPosition,
     raftlog::{self, Recovered, Watermark},
     storage::{
-        DiskSpace,
+        DiskSpace, Family, RAFT_FAMILIES,
         own_files::{self, RAFT, SNAP},
         removal,
         rocks::{Budget, Kind, RocksEngine, create_directory, probe, sync_directory},
@@ -120,62 +120,59 @@ impl DataDir {
         free_bytes(&self.root)
     }
 
-    /// Opens the raft database. RocksDB then deletes whatever follows a damaged record, so a log that
+    /// Opens the raft database. RocksDB then deletes whatever follows a lost record, so a log that
     /// would be refused anyway is refused first: it may be the only copy, or was only misread.
     pub fn open_raft(&self) -> Result<RocksEngine, Fatal> {
-        let dir = self.root.join(RAFT);
-        RocksEngine::open_checked(&dir, Kind::Raft, &self.budget, || {
-            // The log of a running member would seem to be behind its watermark.
-            let _lock = lock_database(&self.root)?;
-            let log = match probe::raft_database(&dir) {
-                Some(raft) => Recovered::read(&raft)?,
-                // RocksDB would create the missing column families empty.
-                None if probe::family_names(&dir).is_ok() && !own_files::holds_log(&self.root) => {
-                    Recovered::default()
-                }
-                // RocksDB fails for the same cause, and names it.
-                None => return Ok(()),
-            };
-            Watermark::check(&self.watermark(), &log)?;
-            self.check_names_state(&log)
+        RocksEngine::open_checked(&self.root.join(RAFT), Kind::Raft, &self.budget, || {
+            retry_locked(&self.root, || self.check_log())
         })
     }
 
-    /// Refuses a log that has a term, but no identity or no state. Those are rarely written, so they
-    /// may be lost with a table while all entries since the last truncation are still there.
-    fn check_names_state(&self, log: &Recovered) -> Result<(), Fatal> {
-        let has_state = log.live_state.as_ref().is_some_and(|name| self.root.join(name).is_dir());
-        if log.hard_state.term == 0 || (log.identity.is_some() && has_state) {
+    /// Refuses a log that has lost synced writes. Changes no file.
+    fn check_log(&self) -> Result<(), Fatal> {
+        let log = read_prepared_log(&self.root)?;
+        Watermark::check(&self.watermark(), &log)?;
+        self.check_log_present(&log)?;
+        if log.hard_state.term == 0 {
             return Ok(());
         }
-        Err(Fatal::corrupt(format!(
-            "the readable part of {} names no member, or a state directory that is missing",
-            self.root.join(RAFT).display()
-        )))
+        // The identity and the state's name are rarely written, so they may be lost with a table while
+        // all entries since the last truncation are still there.
+        let live = log.identity.and(log.live_state).ok_or_else(|| {
+            let raft = self.root.join(RAFT);
+            Fatal::corrupt(format!(
+                "{} has a term, but names no member or no state",
+                raft.display()
+            ))
+        })?;
+        self.existing_state(&live).map(drop)
+    }
+
+    fn existing_state(&self, name: &str) -> Result<PathBuf, Fatal> {
+        let dir = self.root.join(name);
+        if dir.is_dir() {
+            return Ok(dir);
+        }
+        Err(Fatal::corrupt(format!("the state directory {} is missing", dir.display())))
     }
 
     /// Opens the existing state database `name` at start. If it was received as a snapshot and
     /// never opened, its files are first verified against the hashes received with it.
     ///
-    /// The log has dropped its entries up to the index `truncated`. If a part of the manifest cannot be
-    /// read and the rest lacks those entries, the database is refused before RocksDB deletes their tables.
+    /// The log has dropped its entries up to the index `truncated`. A state without them is refused
+    /// before RocksDB deletes tables that its manifest may have lost.
     pub fn open_state(&self, name: &str, truncated: u64) -> Result<RocksEngine, Fatal> {
-        let dir = self.root.join(name);
-        if !dir.is_dir() {
-            return Err(Fatal::corrupt(format!(
-                "the state directory {} is missing",
-                dir.display()
-            )));
-        }
+        let dir = self.existing_state(name)?;
         sums::verify_sums(&dir)?;
         sums::drop_sums(&dir)?;
         RocksEngine::open_checked(&dir, Kind::State, &self.budget, || {
-            if probe::applied_index(&dir).unwrap_or_default() >= truncated {
+            let state = probe::open_prepared(&dir, Kind::State, &[Family::Meta])?;
+            let applied = state.as_ref().map_or(Ok(0), machine::stored_index)?;
+            if applied >= truncated {
                 return Ok(());
             }
             Err(Fatal::corrupt(format!(
-                "the manifest in {} breaks off, and its intact part gives no state with entry \
-                 {truncated}, which the raft log has dropped",
+                "the state database {} is at index {applied}, but the raft log begins after {truncated}",
                 dir.display()
             )))
         })
@@ -280,6 +277,13 @@ impl DataDir {
     }
 }
 
+/// Reads the log in a member's directory without changing it. Its files must be
+/// [prepared](crate::storage::rocks::prepare_logs).
+pub(super) fn read_prepared_log(dir: &Path) -> Result<Recovered, Fatal> {
+    let raft = probe::open_prepared(&dir.join(RAFT), Kind::Raft, RAFT_FAMILIES)?;
+    raft.as_ref().map_or_else(|| Ok(Recovered::default()), Recovered::read)
+}
+
 /// Returns whether a member's directory holds the state of a founding or a restore.
 pub(super) fn holds_first_state(dir: &Path) -> bool {
     own_files::has_state_families(&dir.join(raftlog::state_dir(raftlog::FOUNDING_POSITION.index)))
@@ -329,16 +333,16 @@ mod tests {
     #[test]
     fn checksums_of_a_received_state_are_verified_until_it_was_opened_once() {
         let (_root, data_dir, state) = received();
-        drop(data_dir.open_state("state-7", 7).unwrap());
+        drop(data_dir.open_state("state-7", 0).unwrap());
         assert!(!state.join(sums::SUMS).exists());
-        drop(data_dir.open_state("state-7", 7).unwrap());
+        drop(data_dir.open_state("state-7", 0).unwrap());
     }
 
     #[test]
     fn a_received_state_that_was_damaged_is_not_opened() {
         let (_root, data_dir, state) = received();
         fs::write(state.join("CURRENT"), "MANIFEST-000001\n").unwrap();
-        let refused = data_dir.open_state("state-7", 7).unwrap_err();
+        let refused = data_dir.open_state("state-7", 0).unwrap_err();
         assert!(refused.what.starts_with("CURRENT in "), "{refused}");
         assert!(state.join(sums::SUMS).exists(), "it stays refused");
     }

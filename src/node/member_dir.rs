@@ -37,7 +37,7 @@ use rustix::{
 };
 
 use super::{
-    data_dir::DataDir, etcd_member::stored_member_id, markers::Marker,
+    data_dir::read_prepared_log, etcd_member::stored_member_id, markers::Marker,
     start::restored::create_complete,
 };
 use crate::{
@@ -46,7 +46,7 @@ use crate::{
     raftlog::{FOUNDING_POSITION, Recovered},
     storage::{
         own_files::{self, RAFT, SNAP, holds_member},
-        rocks::{Budget, Kind, RocksEngine, prepare_logs, probe},
+        rocks::{Budget, Kind, RocksEngine, prepare_logs},
     },
 };
 
@@ -320,11 +320,9 @@ impl MemberDir {
         let Some(place) = places.iter().find(|dir| own_files::holds_log(dir)) else {
             return Ok(files);
         };
-        // Opens the database read-only where it can, so that a damaged log keeps its records.
         prepare_logs(&place.join(RAFT))?;
-        let open = || RocksEngine::open(&place.join(RAFT), Kind::Raft, &Budget::default());
-        let raft = probe::raft_database(&place.join(RAFT)).map_or_else(open, Ok)?;
-        let live = Recovered::read(&raft)?.live_state.map(|name| self.root.join(name));
+        let log = retry_locked(place, || read_prepared_log(place))?;
+        let live = log.live_state.map(|name| self.root.join(name));
         let states = own_files::states(&self.root).map_err(|cause| self.unreadable(cause))?;
         files.retain(|path| !states.contains(path) || live.as_ref() == Some(path));
         Ok(files)
@@ -447,7 +445,8 @@ impl MemberDir {
         if self.has_arrived() || !holds_member(&self.root) || self.root.join("watermark").exists() {
             return Ok(());
         }
-        let raft = DataDir::open(self.root.clone())?.open_raft()?;
+        // An interrupted call leaves a log without its state, which `DataDir` would refuse.
+        let raft = RocksEngine::open(&self.root.join(RAFT), Kind::Raft, &Budget::default())?;
         if Recovered::read(&raft)?.hard_state.term > FOUNDING_POSITION.term {
             return Ok(());
         }
@@ -493,6 +492,15 @@ pub(super) fn lock_database(dir: &Path) -> Result<Option<File>, Fatal> {
     };
     fcntl_lock(&file, FlockOperation::NonBlockingLockExclusive).map_err(|_| in_use(dir))?;
     Ok(Some(file))
+}
+
+/// Repeats a failed `read` under the lock of the raft database, because the log of a running member can
+/// seem damaged. The first try takes no lock: releasing it would unlock a member in this process, too.
+pub(super) fn retry_locked<T>(dir: &Path, read: impl Fn() -> Result<T, Fatal>) -> Result<T, Fatal> {
+    read().or_else(|_| {
+        let _lock = lock_database(dir)?;
+        read()
+    })
 }
 
 fn in_use(dir: &Path) -> Fatal {

@@ -211,8 +211,8 @@ impl RocksEngine {
         Self::open_checked(dir, kind, budget, || Ok(()))
     }
 
-    /// Like [`open`](Self::open), but first calls `check_loss` if RocksDB would delete a torn or
-    /// damaged tail of its log or its manifest.
+    /// Like [`open`](Self::open), but first calls `check_loss` if the database exists. Opening it deletes
+    /// whatever its manifest and its log no longer lead to, and a file that has lost its end can look whole.
     pub(crate) fn open_checked(
         dir: &Path,
         kind: Kind,
@@ -225,12 +225,9 @@ impl RocksEngine {
             refuse_overwritten(dir)?;
         }
         deferred_delete::go_on(dir);
-        let unread = prepare_logs(dir)?;
-        if unread.in_wal || unread.in_manifest {
+        prepare_logs(dir)?;
+        if log_files::manifest(dir)?.is_some() {
             check_loss()?;
-        }
-        if unread.in_manifest {
-            probe::check_tables(dir)?;
         }
         let floor = Floor::default();
         let families = kind.families().iter().map(|&family| {

@@ -1,4 +1,4 @@
-//! Tests of databases whose manifest RocksDB reads only in part.
+//! Tests of databases whose manifest or write-ahead log RocksDB reads only in part.
 
 use std::{collections::BTreeSet, ffi::OsString, iter};
 
@@ -31,6 +31,9 @@ fn empty() -> (TempDir, DataDir) {
 /// Writes a log whose last entry is in no table yet. A restart, too, moves entries into tables.
 fn write_log(data_dir: &DataDir, restarts: bool, truncates: bool) {
     let mut raft = data_dir.open_raft().unwrap();
+    for state in ["state-0", STATE] {
+        fs::create_dir(data_dir.root.join(state)).unwrap();
+    }
     let identity = Identity { cluster_id: 7, member_id: 1, incarnation: 9 };
     raftlog::join(&raft, &identity, "state-0").unwrap();
     let hard_state = HardState { term: 1, ..HardState::default() };
@@ -112,7 +115,7 @@ fn check_each_record(root: &Path, name: &str, read_all: impl Fn(&DataDir) -> Res
         assert!(!opens_with(&flipped), "length at {at}");
         let mut zeroed = whole.clone();
         zeroed[at..].fill(0);
-        for damaged in [&zeroed[..], &whole[..=at], &whole[..=at + HEADER]] {
+        for damaged in [&zeroed[..], &whole[..at], &whole[..=at], &whole[..=at + HEADER]] {
             opens_with(damaged);
         }
     }
@@ -157,4 +160,17 @@ fn a_torn_write_during_the_creation_of_the_log_is_no_damage() {
     let whole = fs::read(&manifest).unwrap();
     fs::write(manifest, [&whole[..], &whole[..=HEADER]].concat()).unwrap();
     assert_eq!(Recovered::read(&data_dir.open_raft().unwrap()).unwrap().last.index, 0);
+}
+
+#[test]
+fn a_write_ahead_log_that_reads_as_zeros_is_kept() {
+    let (root, data_dir) = empty();
+    write_log(&data_dir, true, false);
+    let raft = root.path().join(RAFT);
+    let before = data_files(&raft);
+    for wal in files(&raft).filter(|path| path.extension().is_some_and(|it| it == "log")) {
+        fs::write(wal, [0; 100]).unwrap();
+    }
+    assert!(data_dir.open_raft().unwrap_err().is_damage());
+    assert_eq!(data_files(&raft), before);
 }

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, os::unix::fs::symlink};
 use tempfile::TempDir;
 
 use super::*;
-use crate::{proto::Identity, raftlog};
+use crate::{node::data_dir::DataDir, proto::Identity, raftlog};
 
 /// Files of other people, with names that resemble ours.
 const FOREIGN: [&str; 6] = [

@@ -31,9 +31,6 @@ use crate::error::Fatal;
 /// Bytes of a log block. A record always begins at the start of a block (`db/log_format.h`).
 const BLOCK_BYTES: usize = 32 << 10;
 
-/// Content of a block that was never written.
-static ZEROS: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
-
 /// Bytes before the content of a record: checksum, length and type.
 const HEADER_BYTES: usize = 7;
 
@@ -49,37 +46,22 @@ const ENDING_TYPES: [u8; 2] = [1, 4];
 /// Header of an empty record with a wrong checksum.
 const INVALID_HEADER: [u8; HEADER_BYTES] = [0, 0, 0, 0, 0, 0, 1];
 
-/// Log files with bytes after their last replayable record. Those are a torn write or damage, and opening
-/// the database deletes them.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct UnreadTails {
-    /// Zeros do not count here, because space for a WAL is reserved ahead.
-    pub in_wal: bool,
-    /// The tables that only such bytes name are deleted with them.
-    pub in_manifest: bool,
-}
-
 /// Makes the log files in a directory safe for RocksDB to read, and keeps all their own records.
-///
-/// Returns which of them RocksDB would read only in part.
 ///
 /// # Errors
 /// When a file has damage that RocksDB cannot get past, when it cannot be read or written, or when
 /// another process has the database open.
-pub(crate) fn prepare(dir: &Path) -> Result<UnreadTails, Fatal> {
+pub(crate) fn prepare(dir: &Path) -> Result<(), Fatal> {
     check_manifest(dir)?;
-    let in_manifest = is_manifest_torn(dir)?;
-    let mut in_wal = false;
+    check_manifest_lengths(dir)?;
     for (number, path) in logs(dir) {
-        let mut verdict = check(&path, number)?;
-        if !verdict.is_safe() {
+        if !check(&path, number)?.is_safe() {
             repair(dir, &path, number)?;
             // The first scan has not seen what follows a hole.
-            verdict = check(&path, number)?;
+            check(&path, number)?;
         }
-        in_wal |= matches!(verdict, Verdict::UnreadTail);
     }
-    Ok(UnreadTails { in_wal, in_manifest })
+    Ok(())
 }
 
 /// Makes RocksDB stop at the last record of a log that follows from those before it.
@@ -133,15 +115,14 @@ pub(super) fn check_checkpoint_manifest(dir: &Path) -> Result<(), Fatal> {
     }
 }
 
-/// Returns whether the manifest may end in a torn write. Refuses a record that surely is none.
-fn is_manifest_torn(dir: &Path) -> Result<bool, Fatal> {
-    let Some((number, path)) = manifest(dir)? else { return Ok(false) };
+/// Refuses an unreadable end of the manifest that surely is no torn write.
+fn check_manifest_lengths(dir: &Path) -> Result<(), Fatal> {
+    let Some((number, path)) = manifest(dir)? else { return Ok(()) };
     match File::open(&path).and_then(|file| manifest_end(file, number)) {
-        Ok(ManifestEnd::Whole) => Ok(false),
-        Ok(ManifestEnd::Torn) => Ok(true),
+        Ok(ManifestEnd::Whole | ManifestEnd::Torn) => Ok(()),
         Ok(ManifestEnd::Damaged) => Err(damaged_record(&path)),
         // RocksDB reports that, or the process that has replaced the file.
-        Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(false),
+        Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(()),
         Err(cause) => Err(fatal("read", &path, &cause.to_string())),
     }
 }
@@ -229,10 +210,8 @@ fn check(path: &Path, number: u64) -> Result<Verdict, Fatal> {
 /// Result of a scan of one file.
 #[derive(Clone, Copy)]
 enum Verdict {
-    /// RocksDB reads the file correctly, up to its end.
+    /// RocksDB reads the file correctly, up to its end or to bytes that are no intact record.
     Readable,
-    /// RocksDB reads the file correctly, up to bytes that are no intact record.
-    UnreadTail,
     /// RocksDB would replay bytes from the former use of a recycled file, which begin at this offset.
     ForeignAt(u64),
     /// RocksDB would skip the zeros at this offset, and replay later records.
@@ -243,7 +222,7 @@ enum Verdict {
 
 impl Verdict {
     fn is_safe(self) -> bool {
-        matches!(self, Self::Readable | Self::UnreadTail)
+        matches!(self, Self::Readable)
     }
 }
 
@@ -256,7 +235,6 @@ fn scan(mut file: impl Read, number: u64) -> io::Result<Verdict> {
     let mut zeros = None;
     // RocksDB replays nothing after damage, but it does read on at the next block.
     let mut is_replayed = true;
-    let mut skips_bytes = false;
     for begin in (0..).step_by(BLOCK_BYTES) {
         block.clear();
         file.by_ref().take(BLOCK_BYTES as u64).read_to_end(&mut block)?;
@@ -273,10 +251,9 @@ fn scan(mut file: impl Read, number: u64) -> io::Result<Verdict> {
                 Found::Padding => break,
                 Found::Zeros => {
                     zeros.get_or_insert(offset);
-                    skips_bytes |= block[at..] != ZEROS[at..block.len()];
                     break;
                 }
-                Found::Invalid if is_recycled => return Ok(Verdict::UnreadTail),
+                Found::Invalid if is_recycled => return Ok(Verdict::Readable),
                 Found::Invalid => {
                     is_replayed = false;
                     break;
@@ -298,7 +275,7 @@ fn scan(mut file: impl Read, number: u64) -> io::Result<Verdict> {
             break;
         }
     }
-    Ok(if is_replayed && !skips_bytes { Verdict::Readable } else { Verdict::UnreadTail })
+    Ok(Verdict::Readable)
 }
 
 /// How RocksDB interprets the bytes at which it expects the next record.

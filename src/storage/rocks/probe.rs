@@ -43,18 +43,28 @@ pub fn raft_database(dir: &Path) -> Option<RocksEngine> {
     Some(RocksEngine::new(db, dir, Kind::Raft, &Budget::default(), Floor::default()))
 }
 
-/// Checks that all tables of the manifest exist. One is missing if the edit of a compaction is lost.
-/// RocksDB looks at only a few when it opens a database (`VersionBuilder::Rep::LoadTableHandlers`), and
-/// deletes the compaction's output.
-pub(super) fn check_tables(dir: &Path) -> Result<(), Fatal> {
-    let db = DB::open_cf_for_read_only(&options(), dir, family_names(dir)?, false);
-    let tables = db.and_then(|db| db.live_files());
-    for table in tables.map_err(|cause| fatal("open", dir, cause.as_ref()))? {
+/// Opens a database with [prepared](log_files::prepare) logs read-only. Returns none if it lacks one of
+/// the `needed` families, which a writable opening would create empty.
+///
+/// # Errors
+/// When RocksDB refuses the database, or one of its tables is missing.
+pub(crate) fn open_prepared(
+    dir: &Path,
+    kind: Kind,
+    needed: &[Family],
+) -> Result<Option<RocksEngine>, Fatal> {
+    let refused = |cause: rocksdb::Error| fatal("open", dir, cause.as_ref());
+    let names = DB::list_cf(&options(), dir).map_err(refused)?;
+    let db = DB::open_cf_for_read_only(&options(), dir, names, false).map_err(refused)?;
+    // A table is missing if the edit of a compaction is lost. RocksDB looks at only a few when it opens
+    // a database (`VersionBuilder::Rep::LoadTableHandlers`), and deletes the compaction's output.
+    for table in db.live_files().map_err(refused)? {
         // RocksDB returns the name with a leading slash.
         let path = dir.join(table.name.trim_start_matches('/'));
         path.metadata().map_err(|cause| fatal("open", &path, &cause.to_string()))?;
     }
-    Ok(())
+    let has_needed = needed.iter().all(|family| db.cf_handle(family.name()).is_some());
+    Ok(has_needed.then(|| RocksEngine::new(db, dir, kind, &Budget::default(), Floor::default())))
 }
 
 fn read_value(dir: &Path, family: Family, key: &[u8]) -> Option<Vec<u8>> {

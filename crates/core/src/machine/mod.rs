@@ -56,7 +56,7 @@ pub use range::{EncodedRange, is_in_key_order};
 pub use replication::{DIFFERENCE_ALARM, is_placeholder};
 pub use sorted_range::LongRead;
 pub use state::{MAX_RESPONSE_BYTES, StateMachine};
-pub use store::decode::standing;
+pub use store::decode::{standing, stored_index};
 pub use store::format::stored_format;
 pub use store::history::ChangesPage;
 pub use store::kv_ref::PairRef;

@@ -156,6 +156,16 @@ pub(in crate::machine) fn applied(reader: &impl Reader) -> Result<AppliedState, 
     Ok(applied.unwrap_or(AppliedState { revision: FIRST_REVISION, ..AppliedState::default() }))
 }
 
+/// Returns the index of the last entry that was applied to the database; 0 if it is empty.
+///
+/// # Errors
+/// When the database has an unknown format, is damaged or cannot be read.
+pub fn stored_index(reader: &impl Reader) -> Result<u64, Fatal> {
+    // The record of a newer format must not count as damage.
+    super::format::stored_format(reader)?;
+    Ok(applied(reader)?.index)
+}
+
 /// Returns the replication record of the database; the default if it was never read-only.
 pub(in crate::machine) fn replication(reader: &impl Reader) -> Result<Replication, Fatal> {
     Ok(read(reader, Family::Meta, keys::REPLICATION)?.unwrap_or_default())
