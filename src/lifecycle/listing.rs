@@ -3,8 +3,56 @@
 //! A leftover of a force or a restore, or a member that lags, may list those URLs under a former id.
 //! A member that took it would wait for a side that never binds it.
 
-use super::{Report, Survey};
+use std::collections::BTreeSet;
+
+use super::{Report, Survey, survey::MAX_URLS};
 use crate::proto::{Member, Members};
+
+/// Decides whom a joining member asks for its id, and whose answers count.
+#[derive(Debug, Default)]
+pub struct IdSearch {
+    /// URLs of the other members in the flags.
+    flag_urls: BTreeSet<String>,
+    asked: BTreeSet<String>,
+    answers: Survey,
+}
+
+impl IdSearch {
+    /// Begins a search at the other members in the flags.
+    pub fn new(flag_urls: BTreeSet<String>, own_urls: Vec<String>) -> Self {
+        Self { flag_urls, asked: own_urls.into_iter().collect(), ..Self::default() }
+    }
+
+    /// Returns the URLs to ask now, each only once. Members that only an answer names are asked too, or
+    /// their side might seem to have no quorum.
+    pub fn take_unasked(&mut self) -> Vec<String> {
+        let related = self.related();
+        let named = related.running(None).flat_map(Report::listed_urls);
+        let urls = self.flag_urls.iter().cloned().chain(named);
+        urls.filter(|url| self.asked.len() < MAX_URLS && self.asked.insert(url.clone())).collect()
+    }
+
+    /// Adds the answer from a URL.
+    pub fn add(&mut self, url: String, report: Report) {
+        self.answers.add(url, Ok(report));
+    }
+
+    /// Returns the answers from the clusters that the flags name, and from those forced from them. A
+    /// machine that only a list names may serve another cluster by now.
+    pub fn related(&self) -> Survey {
+        let mut related = Survey::default();
+        for (url, report) in self.answers.reports() {
+            let mut in_flags = self.flag_urls.iter().filter_map(|url| self.answers.running_at(url));
+            let is_related = in_flags.any(|named| {
+                named.hello.cluster_id == report.hello.cluster_id || report.supersedes(named)
+            });
+            if is_related || mutant!(TakeIdFromStranger) {
+                related.add(url.clone(), Ok(report.clone()));
+            }
+        }
+        related
+    }
+}
 
 /// Entry of a joining member in the list of a running one.
 #[derive(Debug)]

@@ -65,8 +65,7 @@ pub use forcing::forced_members;
 pub use healing::{Applicant, Damage, SetAsideCopy};
 pub use interface::{Effect, Event, Mark, Options, Plan, Replicated, Stored};
 pub use lineage::{Forks, Lineage};
-pub use listing::Listing;
-pub(crate) use survey::MAX_URLS;
+pub use listing::{IdSearch, Listing};
 pub use survey::{Report, Survey, Unanswered};
 
 use bootstrap::Bootstrap;

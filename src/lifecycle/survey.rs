@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// Maximum number of URLs in a survey, because each report can name further ones.
-pub(crate) const MAX_URLS: usize = 128;
+pub(super) const MAX_URLS: usize = 128;
 
 /// Origin in the report of a real etcd. It is no hash, so no member of metastore is on that side.
 const ETCD_ORIGIN: &[u8] = b"real etcd";

@@ -1,25 +1,41 @@
 //! Joining members that know only their URL, which some member still lists under a former id.
 
-use metastore::lifecycle::{Listing, Report, Survey};
+use metastore::lifecycle::{IdSearch, Listing, Report};
 
 use super::{
     actions::Action,
     empty,
-    world::{World, url},
+    world::{World, machine_at, url},
 };
 
 impl World {
     /// Returns the id that a joiner finds at the members which `host` reaches.
     pub fn id_found_by(&mut self, joiner: usize, host: usize) -> Option<u64> {
-        let mut survey = Survey::default();
-        for peer in Vec::from_iter(self.all().filter(|peer| self.reaches(host, *peer))) {
-            survey.add(url(peer), Ok(Report::new(self.lifecycle(peer).hello(), None)));
-        }
-        let listing = Listing::find(&survey, |_, list| {
-            list.members.iter().find(|member| member.peer_url == url(joiner)).cloned()
+        let others = self.all().filter(|peer| *peer != joiner);
+        let listing = search(joiner, others, |peer| {
+            self.reaches(host, peer).then(|| Report::new(self.lifecycle(peer).hello(), None))
         });
         listing.map(|listing| listing.own.id)
     }
+}
+
+/// Runs the search of a joiner whose flags name these machines.
+fn search(
+    joiner: usize,
+    in_flags: impl IntoIterator<Item = usize>,
+    mut answer: impl FnMut(usize) -> Option<Report>,
+) -> Option<Listing> {
+    let mut search = IdSearch::new(in_flags.into_iter().map(url).collect(), vec![url(joiner)]);
+    let mut unanswered = search.take_unasked();
+    while let Some(peer) = unanswered.pop() {
+        if let Some(report) = answer(machine_at(&peer)) {
+            search.add(peer, report);
+            unanswered.extend(search.take_unasked());
+        }
+    }
+    Listing::find(&search.related(), |_, list| {
+        list.members.iter().find(|member| member.peer_url == url(joiner)).cloned()
+    })
 }
 
 /// Founder that never starts, so that its first id stays unbound.
@@ -60,5 +76,24 @@ fn a_member_that_lags_gives_a_joiner_no_id() {
         assert!(world.act(Action::Cut, lagging));
         assert_eq!(world.id_found_by(JOINER, host), None);
         assert!(world.act(Action::Add, JOINER));
+    }
+}
+
+#[test]
+fn another_cluster_on_a_listed_machine_gives_a_joiner_no_id() {
+    for (mut world, host, reused) in worlds(5) {
+        let mut stranger = world.lifecycle(reused).hello();
+        stranger.cluster_id ^= 1;
+        let found_in = |world: &mut World| {
+            search(JOINER, [host], |peer| {
+                let hello =
+                    if peer == reused { stranger.clone() } else { world.lifecycle(peer).hello() };
+                Some(Report::new(hello, None))
+            })
+        };
+        assert!(found_in(&mut world).is_some_and(|listing| listing.has_quorum));
+        assert!(world.act(Action::Remove, JOINER));
+        world.settle();
+        assert!(found_in(&mut world).is_none());
     }
 }

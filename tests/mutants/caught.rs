@@ -229,7 +229,9 @@ impl Check {
             Mutant::IgnoreEtcd => Self::BesideEtcd,
             Mutant::NotifyWithoutQuorum => Self::OneWay,
             Mutant::OvertakeLowerClaim => Self::OverlappingForces,
-            Mutant::TakeIdFromLeftover | Mutant::TakeIdFromOlderList => Self::Listings,
+            Mutant::TakeIdFromLeftover
+            | Mutant::TakeIdFromOlderList
+            | Mutant::TakeIdFromStranger => Self::Listings,
             Mutant::KeepLostIdentity
             | Mutant::DisplaceRunningMember
             | Mutant::ReplaceWithoutQuorum

@@ -150,6 +150,8 @@ mutants! {
     TakeIdFromLeftover,
     /// A joining member takes its id from a member that lags.
     TakeIdFromOlderList,
+    /// A joining member takes its id from a cluster that its flags do not name.
+    TakeIdFromStranger,
     /// A joining member takes the binding from its own interrupted start for another's.
     DisownBinding,
     /// Members whose term histories have diverged count as one side.

@@ -1,9 +1,6 @@
 //! `--initial-cluster-state=existing`: asks the running cluster for this member's id.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::{collections::BTreeMap, time::Duration};
 
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use slog::{Discard, Logger};
@@ -12,7 +9,7 @@ use super::initial::{Initial, first_missing};
 use crate::{
     config::Config,
     error::Fatal,
-    lifecycle::{Listing, MAX_URLS, Report, Survey},
+    lifecycle::{IdSearch, Listing, Report},
     net::tls,
     proto::{Member, Members},
     transport::{CallError, PeerClient},
@@ -46,15 +43,13 @@ pub(super) fn find(listed: &Initial, config: &Config) -> Result<Initial, Fatal> 
     })
 }
 
-/// Asks all other members at once, so that a silent one delays no answer of a quorum. Those that
-/// only an answer names are asked too, or their side might seem to have no quorum.
+/// Asks all other members at once, so that a silent one delays no answer of a quorum.
 async fn ask(client: &PeerClient, listed: &Initial) -> Result<Initial, Fatal> {
     let others = listed.members.members.iter().filter(|member| member.id != listed.own.id);
     let greet = |url: String| async move { (client.hello(&url).await, url) };
-    let mut answers: FuturesUnordered<_> = others.flat_map(Member::peer_urls).map(greet).collect();
-    let mut known_urls =
-        BTreeSet::from_iter(listed.members.members.iter().flat_map(Member::peer_urls));
-    let mut survey = Survey::default();
+    let mut search =
+        IdSearch::new(others.flat_map(Member::peer_urls).collect(), listed.own.peer_urls());
+    let mut answers: FuturesUnordered<_> = search.take_unasked().into_iter().map(greet).collect();
     let mut failures = Vec::new();
     // Each list is compared only once, because that may resolve host names.
     let mut comparisons = BTreeMap::new();
@@ -69,14 +64,11 @@ async fn ask(client: &PeerClient, listed: &Initial) -> Result<Initial, Fatal> {
                 failures.push(format!("{url} belongs to no cluster yet"));
             }
             Ok(hello) => {
-                let named = hello.members.iter().flat_map(|list| &list.members);
-                let is_new =
-                    |url: &String| known_urls.len() < MAX_URLS && known_urls.insert(url.clone());
-                answers.extend(named.flat_map(Member::peer_urls).filter(is_new).map(greet));
                 // This shows only if no list counts.
-                failures.push(format!("{url} takes no part in its cluster, and logs why"));
-                survey.add(url, Ok(Report::new(hello, None)));
-                found = Listing::find(&survey, |url, members| {
+                failures.push(format!("{url} takes no part in the cluster; see its log"));
+                search.add(url, Report::new(hello, None));
+                answers.extend(search.take_unasked().into_iter().map(greet));
+                found = Listing::find(&search.related(), |url, members| {
                     let comparison = comparisons.entry(url.to_owned());
                     comparison.or_insert_with(|| compare(listed, members)).clone().ok()
                 });
