@@ -126,6 +126,14 @@ impl Handle {
                 let event = |id| Event::TransferLeader(id, target);
                 running.waiters.ask(&running.inbox, deadline, event).await
             }
+            // Only the sender checks the permission, and its users and leases are far out of date.
+            Some(forward_request::Request::KeepAlive(_))
+                if self.auth_stamp() != 0
+                    && running.status.borrow().awaiting_snapshot.contains(&from) =>
+            {
+                let why = "this member cannot check permissions until it has the data; ask another";
+                Answer::Rejected(Rejected::NotApplied(why.to_owned()))
+            }
             Some(forward_request::Request::KeepAlive(lease)) => {
                 let question = Question::KeepAlive;
                 let result = self.answer_forwarded(&running, lease, question, deadline).await;

@@ -31,6 +31,11 @@ pub struct Leadership {
 }
 
 impl Handle {
+    /// Returns whether this member follows a leader that it has heard within an election timeout.
+    pub fn hears_leader(&self) -> bool {
+        self.joined().is_ok_and(|running| running.status.borrow().hears_leader)
+    }
+
     /// Returns the present role of this node.
     pub fn leadership(&self) -> Leadership {
         let member_id = self.shared.id;

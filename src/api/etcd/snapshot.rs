@@ -118,6 +118,12 @@ impl Etcd {
         let view = match self.handle().read().await {
             Ok(view) => view,
             Err(rejected @ Rejected::Corrupt(_)) => return Err(self.rejected(rejected)),
+            // The leader has newer data, and a back-up without them would look complete.
+            Err(_) if self.handle().hears_leader() => {
+                return Err(super::status::not_ready(
+                    "it is behind its leader; ask another member",
+                ));
+            }
             Err(rejected) => {
                 warn!(self.shared.logger,
                     "taking the snapshot from this member's own state, which may be stale";

@@ -2,8 +2,8 @@
 
 use futures_util::stream;
 use metastore::proto::etcdserverpb::{
-    PutRequest, RangeRequest, kv_client::KvClient, lease_client::LeaseClient,
-    watch_client::WatchClient,
+    PutRequest, RangeRequest, SnapshotRequest, kv_client::KvClient, lease_client::LeaseClient,
+    maintenance_client::MaintenanceClient, watch_client::WatchClient,
 };
 use reqwest::Method;
 use tonic::{Code, Request, Status, transport::Channel};
@@ -78,14 +78,14 @@ async fn a_joining_member_diverts_calls_until_it_has_joined() {
     assert_eq!(eventually("a read", read).await.get_ref().count, 0, "the write had no effect");
 }
 
-#[tokio::test]
-async fn a_member_that_catches_up_diverts_calls_and_serves_stale_reads() {
+/// Returns a cluster whose member 3 is copying a snapshot from member 1.
+async fn with_copying_member() -> Cluster {
     let options = [("--snapshot-count", "50"), ("--snapshot-send-rate", "1MiB")];
     let mut cluster = Cluster::start_with(3, &options).await;
     cluster.lead(1).await;
     let last_index = cluster.http(1).status("last_index").await;
     cluster.node_mut(3).kill();
-    // The snapshot takes far longer than the rest of this test.
+    // The snapshot takes far longer than the rest of a test.
     let mut kv = KvClient::new(channel(&cluster, 1));
     for (number, value) in incompressible(30 << 20).chunks(1 << 20).enumerate() {
         let key = number.to_string().into();
@@ -98,7 +98,36 @@ async fn a_member_that_catches_up_diverts_calls_and_serves_stale_reads() {
         cluster.http(3).try_status().await?["leader_id"].as_u64().filter(|leader| *leader != 0)
     })
     .await;
+    cluster
+}
 
+#[tokio::test]
+async fn a_member_that_copies_gives_no_back_up_and_renews_no_lease_without_a_user() {
+    let cluster = with_copying_member().await;
+    let leader = cluster.http(1);
+    let copying = cluster.http(3);
+    leader.expect(200, Method::POST, "/v3/lease/grant", r#"{"ID":8,"TTL":600}"#).await;
+    copying.expect(200, Method::POST, "/-/leases/8/keepalive", "").await;
+
+    let mut maintenance = MaintenanceClient::new(channel(&cluster, 3));
+    assert_unavailable(maintenance.snapshot(SnapshotRequest {}).await, "behind its leader");
+
+    leader
+        .expect(200, Method::POST, "/v3/auth/user/add", r#"{"name":"root","password":"x"}"#)
+        .await;
+    leader
+        .expect(200, Method::POST, "/v3/auth/user/grant", r#"{"user":"root","role":"root"}"#)
+        .await;
+    leader.expect(200, Method::POST, "/v3/auth/enable", "{}").await;
+    let refusal =
+        copying.request(Method::POST, "/-/leases/8/keepalive", "").await.expect("an answer");
+    assert_eq!(refusal.status, 503);
+    assert!(refusal.text().contains("cannot check permissions"), "{}", refusal.text());
+}
+
+#[tokio::test]
+async fn a_member_that_catches_up_diverts_calls_and_serves_stale_reads() {
+    let cluster = with_copying_member().await;
     assert_diverts(&cluster, 3, "it is catching up").await;
     let stale = KvClient::new(channel(&cluster, 3)).range(of_go_client(range(true))).await;
     stale.expect("the member's own state");

@@ -98,6 +98,15 @@ impl<E: Engine> Replica<E> {
         succession.as_mut()
     }
 
+    /// Returns whether the leader has sent a message within an election timeout. Raft's `leader_id` does
+    /// not tell, because a learner keeps it for ever.
+    pub(super) fn hears_leader(&self) -> bool {
+        let succession = self.elections.succession.as_ref();
+        let leader = self.node.raft.leader_id;
+        !self.is_suspended
+            && succession.is_some_and(|it| it.leader == leader && !it.has_timed_out())
+    }
+
     /// Takes note that the port of `member` refuses connections.
     pub(super) fn port_refused(&mut self, member: u64) {
         if let Some(succession) = self.succession() {
