@@ -224,9 +224,10 @@ fn holder_of<'a>(
             continue;
         }
         if BTreeSet::from_iter(listed.iter().cloned()) != urls || has_same_name == Some(false) {
+            let separator = if member.name.is_empty() { "" } else { "=" };
             return Err(format!(
-                "the cluster lists member {} as `{}={}`; start this member with the same name and \
-                 URLs, or remove that one",
+                "the cluster lists member {} as `{}{separator}{}`; start this member as it is \
+                 listed, or remove that one",
                 name(member.id),
                 member.name,
                 listed.join(",")

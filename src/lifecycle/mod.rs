@@ -380,7 +380,8 @@ impl Lifecycle {
             None => {
                 let own = self.options.listed.iter().filter(|entry| entry.id == id);
                 let advertised = self.options.applicant.iter().flat_map(|it| &it.peer_urls);
-                own.map(|entry| &entry.url).chain(advertised).cloned().collect()
+                let urls = BTreeSet::from_iter(own.map(|entry| &entry.url).chain(advertised));
+                urls.into_iter().cloned().collect()
             }
         }
     }

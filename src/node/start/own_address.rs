@@ -165,7 +165,7 @@ impl Parts {
             return Ok(None);
         }
         let what = elsewhere.unwrap_or_else(|| "this member has no peer URL".to_owned());
-        Err(Fatal::new(what, self.elsewhere_remedy()))
+        Err(Fatal::new(what, self.elsewhere_remedy(urls)))
     }
 
     /// Like [`try_listen`](Self::try_listen), but retries until the host names have an address.
@@ -181,14 +181,15 @@ impl Parts {
         }
     }
 
-    fn elsewhere_remedy(&self) -> String {
+    fn elsewhere_remedy(&self, urls: &[String]) -> String {
         if self.config.addresses.peer_host.is_some() {
             return "name an address of this machine in --peer-host, or 0.0.0.0 for all".to_owned();
         }
         let id = self.config.id;
+        let scheme = if urls.iter().any(|url| is_https(url)) { "https" } else { "http" };
         format!(
             "if this machine has a new address, start the member with it in --cluster, as in \
-             {id}=http://ADDRESS:PORT; if others reach it through NAT or a port mapping, add \
+             {id}={scheme}://ADDRESS:PORT; if others reach it through NAT or a port mapping, add \
              --peer-host 0.0.0.0"
         )
     }
