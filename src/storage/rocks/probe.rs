@@ -87,5 +87,38 @@ fn options() -> Options {
     options.set_max_open_files(MAX_OPEN_FILES);
     // As in `database_options`, so that the same logs are accepted.
     options.set_atomic_flush(true);
+    // Without this, RocksDB 11.8 clears the closed logs that a crash during a flush leaves in the
+    // manifest. A read-only opening does that through a null pointer (`DBImpl::Recover`).
+    options.set_track_and_verify_wals_in_manifest(true);
     options
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::RAFT_FAMILIES;
+
+    #[test]
+    fn a_closed_log_in_the_manifest_is_read_and_must_exist() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut options = Options::default();
+        options.create_if_missing(true);
+        options.create_missing_column_families(true);
+        options.set_track_and_verify_wals_in_manifest(true);
+        let names = RAFT_FAMILIES.iter().map(|family| family.name());
+        let db = DB::open_cf(&options, dir.path(), names).unwrap();
+        db.put_cf(db.cf_handle(Family::State.name()).unwrap(), "key", "value").unwrap();
+        // A flush of another family closes the log, which is still needed.
+        db.put("other", "value").unwrap();
+        db.flush().unwrap();
+        db.flush_wal(true).unwrap();
+        drop(db);
+        assert_eq!(read_value(dir.path(), Family::State, b"key"), Some(b"value".to_vec()));
+        assert!(open_prepared(dir.path(), Kind::Raft, RAFT_FAMILIES).unwrap().is_some());
+
+        let (_, closed) = super::super::directory::logs(dir.path()).min().unwrap();
+        std::fs::remove_file(closed).unwrap();
+        let refusal = open_prepared(dir.path(), Kind::Raft, RAFT_FAMILIES).unwrap_err();
+        assert!(refusal.is_damage() && refusal.what.contains("Missing WAL"), "{refusal}");
+    }
 }
