@@ -43,10 +43,10 @@ use super::{
 use crate::{
     config::{ClusterEntry, MEMBER, member_data},
     error::Fatal,
-    raftlog::{FOUNDING_POSITION, Recovered},
+    raftlog::{FOUNDING_POSITION, Watermark},
     storage::{
         own_files::{self, RAFT, SNAP, holds_member},
-        rocks::{Budget, Kind, RocksEngine, prepare_logs},
+        rocks::prepare_logs,
     },
 };
 
@@ -442,15 +442,18 @@ impl MemberDir {
     /// member has taken part in its cluster. Such a version, too, began again after a crash.
     fn discard_earlier_conversion(&self) -> Result<(), Fatal> {
         // The watermark appears with the first election, and outlasts damage to the database.
-        if self.has_arrived() || !holds_member(&self.root) || self.root.join("watermark").exists() {
+        let watermark = self.root.join(own_files::WATERMARK);
+        if self.has_arrived() || !own_files::holds_log(&self.root) || watermark.exists() {
             return Ok(());
         }
+        prepare_logs(&self.root.join(RAFT))?;
+        let _lock = lock_database(&self.root)?;
         // An interrupted call leaves a log without its state, which `DataDir` would refuse.
-        let raft = RocksEngine::open(&self.root.join(RAFT), Kind::Raft, &Budget::default())?;
-        if Recovered::read(&raft)?.hard_state.term > FOUNDING_POSITION.term {
+        let log = read_prepared_log(&self.root)?;
+        let may_have_lost_end = Watermark::check(&watermark, &log).is_err();
+        if log.hard_state.term > FOUNDING_POSITION.term || may_have_lost_end {
             return Ok(());
         }
-        drop(raft);
         let files = self.flat_files()?;
         let mut steps = self.delete_snapshots()?;
         steps.extend(files.into_iter().map(Step::Delete));

@@ -5,7 +5,11 @@ use std::{collections::BTreeMap, os::unix::fs::symlink};
 use tempfile::TempDir;
 
 use super::*;
-use crate::{node::data_dir::DataDir, proto::Identity, raftlog};
+use crate::{
+    node::data_dir::DataDir,
+    proto::{Identity, LogPosition},
+    raftlog::{self, Recovered},
+};
 
 /// Files of other people, with names that resemble ours.
 const FOREIGN: [&str; 6] = [
@@ -45,6 +49,14 @@ fn create_member(dir: &Path) {
     create(dir, &MARKERS);
     // A numbered directory with the id of another member would be a copy.
     fs::write(dir.join("member-id"), if dir.ends_with("8") { "8\n" } else { "7\n" }).unwrap();
+}
+
+/// Replaces a member's watermark by one from before its first election.
+fn reset_watermark(dir: &Path) -> Watermark {
+    let path = dir.join(own_files::WATERMARK);
+    fs::remove_file(&path).unwrap();
+    fs::remove_file(dir.join(own_files::LOG_END_MARK)).unwrap();
+    Watermark::open(path, &Recovered::default()).unwrap()
 }
 
 /// Returns all paths below a directory with the content of the files. Follows links. Of the raft
@@ -180,10 +192,30 @@ fn an_uncommitted_conversion_of_either_layout_begins_again() {
     let refusal = dir.convert(make).unwrap_err();
     assert!(refusal.what.contains("holds data of metastore, and restored data"), "{refusal}");
 
-    fs::remove_file(dir.root.join("watermark")).unwrap();
+    reset_watermark(&dir.root);
     dir.convert(make).unwrap();
     assert_eq!(Vec::from_iter(tree(&dir.data()).into_keys()), [IMPORTED, "whole"]);
     assert!(tree(&dir.root).keys().all(|path| path.starts_with(MEMBER)));
+}
+
+#[test]
+fn a_member_whose_log_has_lost_its_end_is_no_unused_conversion() {
+    for keeps_log in [true, false] {
+        let home = TempDir::new().unwrap();
+        let dir = MemberDir::new(home.path()).unwrap();
+        create(&dir.member(), &[ETCD_DATABASE]);
+        create_member(&dir.root);
+        // Only the mark of the log's end still shows that the member has run.
+        reset_watermark(&dir.root).synced(LogPosition { index: 5, term: 2 }).unwrap();
+        if !keeps_log {
+            fs::remove_dir_all(dir.root.join(RAFT)).unwrap();
+        }
+
+        let before = tree(home.path());
+        let refusal = dir.convert(|_| panic!("the member was discarded")).unwrap_err();
+        assert!(refusal.what.contains("holds data of metastore, and restored data"), "{refusal}");
+        assert_eq!(tree(home.path()), before);
+    }
 }
 
 #[test]
