@@ -140,18 +140,16 @@ pub(super) fn late_options(family: Family) -> &'static [(&'static str, &'static 
     }
 }
 
-/// Returns the options of a database as a whole.
-pub(super) fn database_options(kind: Kind, budget: &Budget) -> Options {
+/// Returns the options that decide which files RocksDB accepts. Read-only openings share them, so that
+/// they see what a start would see.
+pub(super) fn recovery_options(kind: Kind) -> Options {
     let mut options = Options::default();
-    options.create_if_missing(true);
-    options.create_missing_column_families(true);
     options.set_paranoid_checks(true);
     if kind == Kind::Raft {
         // A torn record at the end was never acknowledged. A log file that was synced and is now
         // short or missing is damage, and the database is refused.
         options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
         options.set_track_and_verify_wals_in_manifest(true);
-        options.set_max_total_wal_size(WAL_BYTES);
     }
     // Log files are never recycled (`recycle_log_file_num`), although recycling saves ext4 a
     // journal entry with each sync: client data after the log's end could be replayed as records,
@@ -162,6 +160,17 @@ pub(super) fn database_options(kind: Kind, budget: &Budget) -> Options {
     // counts as damaged at its end if no records follow in the next log, and RocksDB would refuse a
     // family whose tables are newer than that log.
     options.set_atomic_flush(true);
+    options
+}
+
+/// Returns the options of a database as a whole.
+pub(super) fn database_options(kind: Kind, budget: &Budget) -> Options {
+    let mut options = recovery_options(kind);
+    options.create_if_missing(true);
+    options.create_missing_column_families(true);
+    if kind == Kind::Raft {
+        options.set_max_total_wal_size(WAL_BYTES);
+    }
     // Each database has a single writer, for which non-concurrent inserts are faster.
     options.set_allow_concurrent_memtable_write(false);
     let own = budget.of(kind);

@@ -5,7 +5,7 @@ use std::path::Path;
 use prost::Message as _;
 use rocksdb::{DB, InfoLogger, LogLevel, Options};
 
-use super::{Budget, Kind, RocksEngine, directory::fatal, log_files};
+use super::{Budget, Kind, RocksEngine, directory::fatal, log_files, options::recovery_options};
 use crate::{
     error::Fatal,
     proto::{AppliedState, Identity},
@@ -82,14 +82,11 @@ fn open_read_only(dir: &Path, families: &[Family]) -> Option<DB> {
 }
 
 fn options() -> Options {
-    let mut options = Options::default();
+    // Any database may list closed logs in its manifest. RocksDB 11.8 clears them unless it tracks them, as
+    // it does for this kind. A read-only opening would clear through a null pointer (`DBImpl::Recover`).
+    let mut options = recovery_options(Kind::Raft);
     options.set_info_logger(InfoLogger::new_callback_logger(LogLevel::Fatal, |_, _| {}));
     options.set_max_open_files(MAX_OPEN_FILES);
-    // As in `database_options`, so that the same logs are accepted.
-    options.set_atomic_flush(true);
-    // Without this, RocksDB 11.8 clears the closed logs that a crash during a flush leaves in the
-    // manifest. A read-only opening does that through a null pointer (`DBImpl::Recover`).
-    options.set_track_and_verify_wals_in_manifest(true);
     options
 }
 
