@@ -109,3 +109,16 @@ fn with_answering_url(report: &Report, url: &String) -> Members {
     }
     members
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_search_asks_a_bounded_number_of_urls_and_each_once() {
+        let urls = (0..2 * MAX_URLS).map(|number| format!("http://member-{number}:2380"));
+        let mut search = IdSearch::new(urls.collect(), Vec::new());
+        assert_eq!(search.take_unasked().len(), MAX_URLS);
+        assert_eq!(search.take_unasked(), Vec::<String>::new());
+    }
+}
