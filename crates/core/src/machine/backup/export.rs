@@ -143,7 +143,7 @@ impl<R: Reader> Export<'_, R> {
             for pair in self.reader.scan(Family::Leases, range) {
                 let (key, value) = pair?;
                 let lease: LeaseRecord = stored::decode(Family::Leases, &key, value)?;
-                let value = record::lease(lease.id, lease.ttl_s, lease.remaining_s);
+                let value = record::lease(lease.id, lease.ttl_s);
                 self.put(&record::lease_key(lease.id), &value)?;
             }
         }

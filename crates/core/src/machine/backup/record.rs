@@ -68,9 +68,10 @@ pub(super) const fn lease_key(id: i64) -> [u8; 8] {
     id.to_be_bytes()
 }
 
-/// Encodes a lease.
-pub(super) fn lease(id: i64, ttl_s: i64, remaining_s: i64) -> Vec<u8> {
-    // A remaining time of 0 means the full time to live.
-    let remaining_ttl = if remaining_s >= ttl_s { 0 } else { remaining_s.max(1) };
-    Lease { id, ttl: ttl_s, remaining_ttl }.encode_to_vec()
+/// Encodes a lease without its checkpoint, so that it begins again with its full time.
+///
+/// etcd clears a checkpoint only if it makes checkpoints itself, which is not its default. Otherwise each
+/// renewal promises the full time, and grants only that of the checkpoint (`lessor.Renew`).
+pub(super) fn lease(id: i64, ttl_s: i64) -> Vec<u8> {
+    Lease { id, ttl: ttl_s, remaining_ttl: 0 }.encode_to_vec()
 }

@@ -109,6 +109,8 @@ fn assert_same(one: &Machine, other: &Machine) {
     let leases = |mut leases: Vec<crate::proto::LeaseRecord>| {
         // Renewals are log indexes, which differ in the restored store.
         leases.iter_mut().for_each(|lease| lease.renewal = 0);
+        // A file has no checkpoints.
+        leases.iter_mut().for_each(|lease| lease.remaining_s = lease.ttl_s);
         leases
     };
     assert_eq!(leases(view.leases().unwrap()), leases(restored.leases().unwrap()));
@@ -217,6 +219,16 @@ proptest! {
         let again = TempDir::new().unwrap();
         assert_same(&machine, &imported(&export(&restored, again.path())));
     }
+}
+
+#[test]
+fn a_file_has_no_checkpoint_that_would_cap_the_renewals_of_an_etcd() {
+    let machine = machine_after(&[Event::Grant(1), Event::Checkpoint(1, 5)]);
+    assert_eq!(machine.view().lease(lease_id(1)).unwrap().unwrap().remaining_s, 5);
+    let directory = TempDir::new().unwrap();
+    let file = export(&machine, directory.path());
+    let (_, lease) = file.iter(b"lease").unwrap().unwrap().next().unwrap().unwrap();
+    assert_eq!(Lease::decode(&lease[..]), Ok(Lease { id: lease_id(1), ttl: 60, remaining_ttl: 0 }));
 }
 
 #[test]
