@@ -1,11 +1,17 @@
 //! Role of a node in its cluster: leader, term, learner. Cheap enough to read for every request.
 
-use std::{sync::atomic::Ordering, time::Duration};
+use std::{collections::BTreeMap, sync::atomic::Ordering, time::Duration};
 
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep, timeout, timeout_at},
+};
 
-use super::{Handle, handle::Phase};
-use crate::machine;
+use super::{
+    Handle,
+    handle::{Phase, Running},
+};
+use crate::{machine, replica::Role};
 
 /// Pause between two looks at whether this member has joined.
 const JOIN_POLL: Duration = Duration::from_millis(20);
@@ -28,6 +34,46 @@ pub struct Leadership {
     pub learner: bool,
     /// Whether the node is stopping, or about to.
     pub stopping: bool,
+}
+
+/// Tells whether a member reaches a leader. Knowing one is not enough: a learner keeps it for ever, and a
+/// member that cannot call still gets heartbeats, but no entries.
+///
+/// Holds no part of the databases, because a stream of a slow client may outlast them.
+struct LeaderLink {
+    own_id: u64,
+    role: watch::Receiver<Role>,
+    links: watch::Receiver<BTreeMap<u64, std::time::Instant>>,
+}
+
+impl LeaderLink {
+    fn of(running: &Running) -> Self {
+        Self {
+            own_id: running.identity.member_id,
+            role: running.role.clone(),
+            links: running.directory.subscribe_to_links(),
+        }
+    }
+
+    /// Returns whether the member leads, or has an open stream to its leader.
+    fn is_up(&self) -> bool {
+        let leader = self.role.borrow().leader_id;
+        leader == self.own_id || self.links.borrow().contains_key(&leader)
+    }
+
+    /// Waits until the link is up, or down. Returns `false` if raft stops first.
+    async fn until(mut self, is_up: bool) -> bool {
+        while self.is_up() != is_up {
+            let changed = tokio::select! {
+                changed = self.role.changed() => changed,
+                changed = self.links.changed() => changed,
+            };
+            if changed.is_err() {
+                return false;
+            }
+        }
+        true
+    }
 }
 
 impl Handle {
@@ -109,7 +155,7 @@ impl Handle {
         self.shared.request_timeout
     }
 
-    /// Waits until this node knows a leader (`led` is true), or knows none. Returns `false` if the
+    /// Waits until this node reaches a leader (`led` is true), or none. Returns `false` if the
     /// node stops first.
     pub async fn until_led(&self, led: bool) -> bool {
         tokio::select! {
@@ -122,14 +168,14 @@ impl Handle {
     async fn until_known(&self, led: bool) -> bool {
         let mut phase = self.shared.phase.subscribe();
         loop {
-            let role = match &*phase.borrow_and_update() {
+            let link = match &*phase.borrow_and_update() {
                 Phase::Forming(_) if !led => return true,
                 Phase::Forming(_) => None,
-                Phase::Running(running) => Some(running.role.clone()),
+                Phase::Running(running) => Some(LeaderLink::of(running)),
                 Phase::Stopping => return false,
             };
-            if let Some(mut role) = role {
-                return role.wait_for(|role| (role.leader_id != 0) == led).await.is_ok();
+            if let Some(link) = link {
+                return link.until(led).await;
             }
             // The sender lives as long as this handle.
             if phase.changed().await.is_err() {
@@ -138,19 +184,21 @@ impl Handle {
         }
     }
 
-    /// Returns whether this node knows a leader. If it lost its leader less than an election
+    /// Returns whether this node reaches a leader. If it lost its leader less than an election
     /// timeout ago, waits for a new one for the rest of that time, because a leadership transfer
     /// leaves the cluster without a leader for a moment.
     pub async fn finds_leader(&self) -> bool {
         let lost = match &*self.shared.phase.borrow() {
-            Phase::Running(running) if running.role.borrow().leader_id != 0 => return true,
+            Phase::Running(running) if LeaderLink::of(running).is_up() => return true,
+            // The stream may be about to open.
+            Phase::Running(running) if running.role.borrow().leader_id != 0 => Instant::now(),
             Phase::Running(_) => *self.shared.leader_lost.borrow(),
             Phase::Forming(_) | Phase::Stopping => return false,
         };
         let time_limit = lost + self.election_timeout();
         let is_led = timeout_at(time_limit, self.until_led(true)).await.unwrap_or(false);
         // A stopping leader ends that wait as soon as it knows its successor, but still forwards.
-        is_led || self.leadership().leader_id != 0
+        is_led || self.joined().is_ok_and(|running| LeaderLink::of(&running).is_up())
     }
 
     /// Records the present time as the moment when this node lost its leader.
@@ -163,7 +211,7 @@ impl Handle {
         self.without_leader_for(self.election_timeout() * TIMEOUT_IN_ELECTIONS).await
     }
 
-    /// Waits until this node has known no leader for the time `time_limit`. Returns `false` if the
+    /// Waits until this node has reached no leader for the time `time_limit`. Returns `false` if the
     /// node stops first.
     pub async fn without_leader_for(&self, time_limit: Duration) -> bool {
         loop {

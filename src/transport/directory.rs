@@ -67,10 +67,9 @@ struct DirectoryState {
     // merged members are built, and never during a wait.
     sources: Mutex<Sources>,
     merged: watch::Sender<Arc<Members>>,
-    // Needs a lock, because each stream has a task. Held for one lookup, and never while `sources`
-    // is being locked.
+    // Borrowed for one lookup, and never while `sources` is being locked.
     /// Time since which the stream of messages to a peer is open.
-    links: Mutex<BTreeMap<u64, Instant>>,
+    links: watch::Sender<BTreeMap<u64, Instant>>,
     /// Notified when the result of `known_urls` may have changed.
     learned: Notify,
     /// Whether this member must listen at its former URL too.
@@ -118,7 +117,7 @@ impl Directory {
                 identity,
                 sources: Mutex::new(sources),
                 merged: watch::Sender::default(),
-                links: Mutex::default(),
+                links: watch::Sender::default(),
                 learned: Notify::new(),
                 needs_former_url: watch::Sender::new(false),
                 term: watch::Sender::new(0),
@@ -390,17 +389,22 @@ impl Directory {
 
     /// Returns when the stream to a peer was opened, or `None` if it is not open.
     pub(super) fn connected_since(&self, peer: u64) -> Option<Instant> {
-        self.shared.links.lock().get(&peer).copied()
+        self.shared.links.borrow().get(&peer).copied()
+    }
+
+    /// Returns a receiver that is notified when the stream to any peer opens or ends.
+    pub(crate) fn subscribe_to_links(&self) -> watch::Receiver<BTreeMap<u64, Instant>> {
+        self.shared.links.subscribe()
     }
 
     /// Records the URL at which a peer has accepted the stream of messages, or the stream's end.
     pub(super) fn set_link(&self, peer: u64, url: Option<&str>) {
         let mut sources = self.shared.sources.lock();
         let Some(url) = url else {
-            self.shared.links.lock().remove(&peer);
+            self.shared.links.send_modify(|links| _ = links.remove(&peer));
             return self.review_former_url(&mut sources);
         };
-        self.shared.links.lock().insert(peer, Instant::now());
+        self.shared.links.send_modify(|links| _ = links.insert(peer, Instant::now()));
         // Guesses would only delay later attempts to connect.
         sources.forget_reported_url(peer);
         let address = sources.address(peer);

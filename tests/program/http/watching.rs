@@ -1,6 +1,7 @@
 //! Watches in the HTTP API.
 
-use metastore_harness::testing::Cluster;
+use metastore_harness::testing::{Cluster, eventually, metastore};
+use reqwest::Method;
 use serde_json::{Value, json};
 
 use crate::http::{
@@ -196,4 +197,37 @@ async fn only_a_watch_that_requires_a_leader_ends_without_one() {
     cluster.node_mut(2).start().await;
     cluster.http(2).put("a", "1").await;
     assert_eq!(patient.changes().await["events"][0]["value"], "1");
+}
+
+/// Waits until member 2 answers a linearizable read. A learner never calls itself ready.
+async fn until_copied(cluster: &Cluster) {
+    eventually("a read", async || {
+        let answer = cluster.http(2).request(Method::GET, "/copied", "").await;
+        answer.into_iter().find(|answer| answer.status == 200)
+    })
+    .await;
+}
+
+/// A learner keeps its leader for ever, as does a member that can be called but cannot call.
+#[tokio::test]
+async fn a_watch_that_requires_a_leader_ends_if_the_known_one_is_out_of_reach() {
+    let mut cluster = Cluster::start(1).await;
+    let url = cluster.prepare_joiner(2).peer_url();
+    let leader = cluster.http(1).url();
+    let added = metastore(&["member", "add", &url, "--learner", "--endpoints", leader]);
+    assert!(added.status.success(), "{added:?}");
+    cluster.http(1).put("copied", "1").await;
+    cluster.node_mut(2).spawn();
+    until_copied(&cluster).await;
+    let port = Port(cluster.node(2).client_port());
+    let mut strict = Watch::open(port, "/a?watch&require_leader", "").await;
+    cluster.node_mut(1).pause();
+    assert_eq!(strict.changes().await["error"]["code"], "unavailable");
+    assert_eq!(cluster.http(2).status("leader_id").await, 1);
+
+    cluster.node_mut(1).resume();
+    until_copied(&cluster).await;
+    let mut strict = Watch::open(port, "/a?watch&require_leader", "").await;
+    cluster.http(1).put("a", "1").await;
+    assert_eq!(strict.changes().await["events"][0]["value"], "1");
 }
