@@ -98,8 +98,8 @@ impl Parts {
         normalize_peer_url(self.config.peer_url()).ok().filter(|_| !self.config.lists_nobody())
     }
 
-    /// Returns the URL in the flags when they were last used. If no start has recorded it yet, as
-    /// with restored data, returns the URL at the founding of the cluster.
+    /// Returns the URL in the flags when they were last used. If it is not recorded yet, as
+    /// with data that an earlier version has restored, returns the URL at the founding of the cluster.
     fn remembered_url(&self) -> Option<String> {
         let noted = Marker::LISTED_URL.read(self.data_dir.root()).unwrap_or_default();
         let founded_as = || self.lifecycle.ask(|lifecycle| lifecycle.founding_url(self.config.id));

@@ -13,7 +13,7 @@ use crate::{
     config::member_data,
     error::Fatal,
     machine::{self, StateMachine},
-    node::{data_dir::DataDir, etcd_member::store_member_id},
+    node::{data_dir::DataDir, etcd_member::store_member_id, markers::Marker},
     proto::{Founder, FoundingRecord, Identity, Members},
     raftlog::{self, FOUNDING_POSITION, LogWriter, Persist, Recovered, Watermark},
     storage::rocks::RocksEngine,
@@ -55,7 +55,8 @@ pub fn found_on_files<P, T, E: From<Fatal>>(
         raftlog::store_incarnation(&raft, incarnation)?;
         let founder = Founder { id, peer_url: peer_url.to_owned(), incarnation };
         let record = FoundingRecord { founders: vec![founder] };
-        raftlog::store_prepared(&raft, &record)?;
+        // The record is not stored as prepared: peers take that for the sign of a founding without data.
+        Marker::LISTED_URL.replace(dir, peer_url)?;
 
         let name = raftlog::state_dir(FOUNDING_POSITION.index);
         let placed = place(&dir.join(&name))?;

@@ -9,7 +9,7 @@ use crate::{
     authority::Authority,
     cluster::{
         durability::copy_dir,
-        process::{Cluster, Node, STOP_LIMIT, eventually},
+        process::{Cluster, Node, STOP_LIMIT, eventually, metastore},
     },
 };
 
@@ -339,4 +339,30 @@ async fn the_lead_returns_to_the_preferred_member_and_avoids_priority_zero() {
     leads(&cluster, 3).await;
     cluster.node_mut(1).start().await;
     leads(&cluster, 1).await;
+}
+
+#[tokio::test]
+async fn a_restored_member_serves_again_once_the_former_cluster_is_stopped() {
+    let mut cluster = start(3, &[]).await;
+    let file = cluster.dir().join("backup.db").display().to_string();
+    let saved = metastore(&["snapshot", "save", &file, "--endpoints", cluster.http(1).url()]);
+    assert!(saved.status.success(), "{saved:?}");
+    cluster.node_mut(1).kill();
+    cluster.node_mut(1).wipe();
+    let data_dir = cluster.node(1).data().parent().expect("a parent").display().to_string();
+    let url = cluster.node(1).peer_url();
+    let restored =
+        metastore(&["snapshot", "restore", &file, "--data-dir", &data_dir, "--cluster", &url]);
+    assert!(restored.status.success(), "{restored:?}");
+
+    cluster.node_mut(1).spawn();
+    let doubt = eventually("a doubt", async || {
+        let status = cluster.http(1).try_status().await?;
+        status["doubt"].as_str().filter(|it| it.contains("keep")).map(str::to_owned)
+    })
+    .await;
+    assert!(doubt.contains("lists this member's URL"), "{doubt}");
+    (2..=3).for_each(|node| cluster.node_mut(node).kill());
+    cluster.node_mut(1).wait_ready().await;
+    assert_eq!(cluster.http(1).get("key").await.as_deref(), Some("value"));
 }
