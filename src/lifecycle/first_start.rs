@@ -322,16 +322,23 @@ impl Lifecycle {
         }
     }
 
-    /// Returns the reports from the flags' URLs and the contacts that come from members of a cluster.
+    /// Returns the reports from the flags' URLs and the contacts that come from a related cluster.
     pub(super) fn listed_reports<'a>(&self, survey: &'a Survey) -> Vec<(String, &'a Report)> {
         let listed = self.options.listed.iter().chain(&self.contacts);
         let others = listed.filter(|entry| entry.id != self.options.id);
-        others.filter_map(|it| Some((it.url.clone(), survey.running_at(&it.url)?))).collect()
+        others.filter_map(|it| self.related_report(&it.url, survey)).collect()
     }
 
-    /// Returns the reports of the callers that are members of a cluster, with their URLs.
+    /// Returns the reports of the callers that are members of a related cluster, with their URLs.
     pub(super) fn caller_reports<'a>(&self, survey: &'a Survey) -> Vec<(String, &'a Report)> {
-        self.callers.iter().filter_map(|url| Some((url.clone(), survey.running_at(url)?))).collect()
+        self.callers.iter().filter_map(|url| self.related_report(url, survey)).collect()
+    }
+
+    fn related_report<'a>(&self, url: &str, survey: &'a Survey) -> Option<(String, &'a Report)> {
+        let peer = survey.running_at(url)?;
+        // An admission first removes this member's URL, which may be the only one in common.
+        let is_asked = self.asked.as_ref().is_some_and(|leader| leader.is_on_side_of(peer));
+        (is_asked || self.known_peers.is_related(url, peer)).then(|| (url.to_owned(), peer))
     }
 
     /// Returns whether a peer's side has had this member's id with other data, or has removed it.
@@ -383,11 +390,12 @@ fn taken(id: u64, witness: &Report) -> Fatal {
     }
 }
 
-/// Returns why a URL gave no report of a member of a cluster.
+/// Returns why a URL gave no report of a member of a related cluster.
 fn silence<'a>(survey: &'a Survey, url: &str) -> &'a str {
     match survey.answer(url) {
         Some(Err(failure)) => &failure.why,
         Some(Ok(peer)) if peer.is_etcd() => "a real etcd runs there, which cannot be a peer",
+        Some(Ok(peer)) if peer.hello.applied_index > 0 => "it belongs to another cluster",
         _ => "it is starting",
     }
 }

@@ -42,6 +42,15 @@ pub struct Options {
     pub seed: u64,
 }
 
+impl Options {
+    /// Returns the peer URLs that the flags give this member.
+    pub(super) fn own_urls(&self) -> BTreeSet<String> {
+        let listed = self.listed.iter().filter(|entry| entry.id == self.id);
+        let advertised = self.applicant.iter().flat_map(|it| &it.peer_urls);
+        listed.map(|entry| &entry.url).chain(advertised).cloned().collect()
+    }
+}
+
 /// Durable fact about this member, which its log may lack.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Mark {

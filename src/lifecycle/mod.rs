@@ -43,6 +43,7 @@ mod first_start;
 mod forcing;
 mod healing;
 mod interface;
+mod known_peers;
 mod lineage;
 mod listing;
 mod notices;
@@ -69,6 +70,7 @@ pub use listing::{IdSearch, Listing};
 pub use survey::{Report, Survey, Unanswered};
 
 use bootstrap::Bootstrap;
+use known_peers::KnownPeers;
 use notices::RivalNotice;
 use standing::Rivalry;
 
@@ -83,6 +85,8 @@ pub struct Lifecycle {
     bootstrap: Bootstrap,
     lineage: Lineage,
     contacts: Vec<ClusterEntry>,
+    /// Used only while this member belongs to no cluster.
+    known_peers: KnownPeers,
     marks: BTreeSet<Mark>,
     /// `None` until this member belongs to a cluster.
     replicated: Option<Replicated>,
@@ -124,6 +128,7 @@ impl Lifecycle {
     /// Continues from the content of the disk.
     pub fn new(mut options: Options, stored: Stored, replicated: Option<Replicated>) -> Self {
         let Stored { agreement, lineage, contacts, marks } = stored;
+        let known_peers = KnownPeers::new(&options, &contacts);
         // Contacts and damage are both proof that a cluster exists.
         let knows_cluster = |it: &Applicant| it.damage.is_some() || !contacts.is_empty();
         if options.applicant.as_ref().is_some_and(knows_cluster) {
@@ -136,6 +141,7 @@ impl Lifecycle {
             bootstrap: Bootstrap::new(options.id, options.listed.clone(), agreement),
             lineage: if is_current { lineage } else { own },
             contacts,
+            known_peers,
             marks,
             replicated: None,
             runs: false,
@@ -196,6 +202,9 @@ impl Lifecycle {
     fn decide(&mut self, survey: &Survey, effects: &mut Vec<Effect>) {
         self.surveys = self.surveys.saturating_add(1);
         self.sees_cluster = survey.running(None).next().is_some();
+        if self.replicated.is_none() {
+            self.known_peers.learn(survey);
+        }
         if let Some(cluster_id) = self.cluster_id().filter(|_| self.needs_force()) {
             self.force(cluster_id, survey, effects);
         } else if self.is_homeless() {
@@ -377,12 +386,7 @@ impl Lifecycle {
         let id = self.options.id;
         match self.members().iter().find(|member| member.id == id) {
             Some(own) => own.peer_urls(),
-            None => {
-                let own = self.options.listed.iter().filter(|entry| entry.id == id);
-                let advertised = self.options.applicant.iter().flat_map(|it| &it.peer_urls);
-                let urls = BTreeSet::from_iter(own.map(|entry| &entry.url).chain(advertised));
-                urls.into_iter().cloned().collect()
-            }
+            None => self.options.own_urls().into_iter().collect(),
         }
     }
 

@@ -157,8 +157,8 @@ impl World {
                     "rule 8: {at} deletes the only copy"
                 );
             }
-            Effect::FoundByMajority(..) if self.heals() => {
-                let founders = || self.founders.members.iter().map(|it| machine_at(&it.peer_url));
+            Effect::FoundByMajority(_, listed) if self.heals() => {
+                let founders = || listed.members.iter().map(|it| machine_at(&it.peer_url));
                 let is_present = |other: usize| self.reaches(at, other);
                 let follows =
                     self.all().any(|other| is_present(other) && self.data(other).is_some());

@@ -14,6 +14,7 @@ mod older_copies;
 mod one_way;
 mod overlapping_forces;
 mod raft;
+mod reused_machines;
 mod rules;
 mod walks;
 mod world;

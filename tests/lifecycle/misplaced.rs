@@ -15,7 +15,7 @@ fn founded(founders: usize, is_unanimous: bool) -> World {
 }
 
 /// Carries out an action, and everything that follows from it.
-fn apply(world: &mut World, action: Action, at: usize) {
+pub fn apply(world: &mut World, action: Action, at: usize) {
     assert!(world.act(action, at), "{action:?} on {at}");
     world.settle();
 }

@@ -108,6 +108,7 @@ enum Check {
     OneWay,
     OverlappingForces,
     Listings,
+    ReusedMachines,
     Healing,
     MachineModel,
     MachineScripts,
@@ -124,7 +125,7 @@ enum Check {
 }
 
 impl Check {
-    const ALL: [Self; 20] = [
+    const ALL: [Self; 21] = [
         Self::Simulator,
         Self::Lifecycle,
         Self::OlderCopies,
@@ -132,6 +133,7 @@ impl Check {
         Self::OneWay,
         Self::OverlappingForces,
         Self::Listings,
+        Self::ReusedMachines,
         Self::Healing,
         Self::MachineModel,
         Self::MachineScripts,
@@ -157,6 +159,7 @@ impl Check {
             Self::OneWay => "lifecycle::one_way::a_forced_side_without_a_quorum",
             Self::OverlappingForces => "lifecycle::overlapping_forces::one_force_keeps",
             Self::Listings => "lifecycle::listings::",
+            Self::ReusedMachines => "lifecycle::reused_machines::",
             Self::Healing => "lifecycle::healing::",
             Self::MachineModel => "machine_model::the_state_machine_in_memory_matches_the_model",
             Self::MachineScripts => "machine_scripts::",
@@ -182,6 +185,7 @@ impl Check {
             Self::OneWay => "one_way",
             Self::OverlappingForces => "overlapping_forces",
             Self::Listings => "listings",
+            Self::ReusedMachines => "reused_machines",
             Self::Healing => "healing",
             Self::MachineModel => "machine_model",
             Self::MachineScripts => "machine_scripts",
@@ -232,6 +236,7 @@ impl Check {
             Mutant::TakeIdFromLeftover
             | Mutant::TakeIdFromOlderList
             | Mutant::TakeIdFromStranger => Self::Listings,
+            Mutant::HealInUnrelatedCluster => Self::ReusedMachines,
             Mutant::KeepLostIdentity
             | Mutant::DisplaceRunningMember
             | Mutant::ReplaceWithoutQuorum

@@ -152,6 +152,8 @@ mutants! {
     TakeIdFromOlderList,
     /// A joining member takes its id from a cluster that its flags do not name.
     TakeIdFromStranger,
+    /// A member without usable data applies to a cluster that shares no machine with its own.
+    HealInUnrelatedCluster,
     /// A joining member takes the binding from its own interrupted start for another's.
     DisownBinding,
     /// Members whose term histories have diverged count as one side.
