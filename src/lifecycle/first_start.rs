@@ -338,7 +338,9 @@ impl Lifecycle {
         let peer = survey.running_at(url)?;
         // An admission first removes this member's URL, which may be the only one in common.
         let is_asked = self.asked.as_ref().is_some_and(|leader| leader.is_on_side_of(peer));
-        (is_asked || self.known_peers.is_related(url, peer)).then(|| (url.to_owned(), peer))
+        let continues_data = self.damage().is_some_and(|own| peer.lineage.continues(&own.lineage));
+        let is_related = is_asked || continues_data || self.known_peers.is_related(url, peer);
+        is_related.then(|| (url.to_owned(), peer))
     }
 
     /// Returns whether a peer's side has had this member's id with other data, or has removed it.
@@ -395,7 +397,9 @@ fn silence<'a>(survey: &'a Survey, url: &str) -> &'a str {
     match survey.answer(url) {
         Some(Err(failure)) => &failure.why,
         Some(Ok(peer)) if peer.is_etcd() => "a real etcd runs there, which cannot be a peer",
-        Some(Ok(peer)) if peer.hello.applied_index > 0 => "it belongs to another cluster",
+        Some(Ok(peer)) if peer.hello.applied_index > 0 => {
+            "it is not in the cluster that has listed this member; if that was a leftover, restart this member"
+        }
         _ => "it is starting",
     }
 }

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Options, Plan, Report, Survey};
+use super::{Options, Report, Survey};
 use crate::config::ClusterEntry;
 
 /// Best knowledge in this start of the machines and the id of a member's cluster.
@@ -16,12 +16,13 @@ pub(super) struct KnownPeers {
     /// URLs of other members.
     urls: BTreeSet<String>,
     own_urls: BTreeSet<String>,
-    /// Whether a peer or this member's own data have named the URLs, and not just the flags.
+    /// Whether a peer or this member's own data have named the URLs. Flags alone rule out no caller: after a
+    /// force, or half an admission, the right cluster may list none of their URLs.
     is_confirmed: bool,
 }
 
 impl KnownPeers {
-    /// Begins with the flags and the contacts. Those of damaged data are newer than the flags, and replace them.
+    /// Begins with the flags and the contacts. Damaged data name their last peers, which replace the flags.
     pub fn new(options: &Options, contacts: &[ClusterEntry]) -> Self {
         let has_damage = options.applicant.as_ref().is_some_and(|it| it.damage.is_some());
         let is_confirmed = has_damage && !contacts.is_empty();
@@ -29,11 +30,7 @@ impl KnownPeers {
         let own_urls = options.own_urls();
         let urls = flags.chain(contacts).map(|entry| entry.url.clone());
         let urls = urls.filter(|url| !own_urls.contains(url)).collect();
-        let cluster_id = match &options.plan {
-            Plan::Majority(founders) => Some(founders.cluster_id),
-            Plan::Unanimous | Plan::Join => None,
-        };
-        Self { cluster_id, urls, own_urls, is_confirmed }
+        Self { cluster_id: None, urls, own_urls, is_confirmed }
     }
 
     /// Takes over the newest list that a known peer has with this member in it. That peer may be down
@@ -43,7 +40,11 @@ impl KnownPeers {
         let listing = peers.filter(|peer| !peer.listed_urls().is_disjoint(&self.own_urls));
         if let Some(newest) = listing.max_by_key(|peer| peer.hello.applied_index) {
             self.cluster_id = Some(newest.hello.cluster_id);
-            self.urls = &newest.listed_urls() - &self.own_urls;
+            // Without any removal, a further machine in the flags is a new one, as that of a restore.
+            if !newest.members().removed_ids.is_empty() {
+                self.urls.clear();
+            }
+            self.urls.extend(&newest.listed_urls() - &self.own_urls);
             self.is_confirmed = true;
         }
     }
@@ -52,14 +53,9 @@ impl KnownPeers {
     pub fn is_related(&self, url: &str, peer: &Report) -> bool {
         let is_known = |url: &str| self.urls.contains(url) || self.own_urls.contains(url);
         let shares_machine = is_known(url) || peer.listed_urls().iter().any(|url| is_known(url));
-        // Flags alone rule out only a cluster that may have removed all their members one by one. A force or
-        // a restore drops members that are meant to follow, and a sole founder has no peers to compare.
-        let has_ordinary_removals =
-            peer.lineage.fork() == 0 && !peer.members().removed_ids.is_empty();
-        let is_conclusive = self.is_confirmed || (has_ordinary_removals && !self.urls.is_empty());
-        self.cluster_id == Some(peer.hello.cluster_id)
+        !self.is_confirmed
+            || self.cluster_id == Some(peer.hello.cluster_id)
             || shares_machine
-            || !is_conclusive
             || mutant!(HealInUnrelatedCluster)
     }
 }

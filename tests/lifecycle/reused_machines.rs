@@ -68,13 +68,6 @@ fn assert_each_serves_its_own(world: &mut World) {
 }
 
 #[test]
-fn the_calls_of_a_former_cluster_capture_no_founder() {
-    for is_unanimous in [true, false] {
-        assert_each_serves_its_own(&mut before_second_founding(is_unanimous));
-    }
-}
-
-#[test]
 fn a_member_heals_in_its_own_cluster_whoever_is_down() {
     for whole in two_clusters() {
         let pairs = whole.all().flat_map(|lost| whole.all().map(move |down| (lost, down)));
@@ -108,4 +101,33 @@ fn a_damaged_member_without_a_lineage_waits_for_the_members_that_it_knew() {
         apply(&mut world, Action::Damage, 1);
         assert_each_serves_its_own(&mut world);
     }
+}
+
+#[test]
+fn a_cluster_that_lists_no_known_machine_any_more_takes_its_member_back() {
+    for loss in [Action::Wipe, Action::Damage] {
+        let mut world = healing((5, 3, true));
+        (0..3).for_each(|at| apply(&mut world, Action::Start, at));
+        apply(&mut world, Action::Stop, 0);
+        apply(&mut world, Action::Remove, 0);
+        (3..5).for_each(|at| apply(&mut world, Action::Start, at));
+        (1..3).for_each(|at| apply(&mut world, Action::Remove, at));
+        apply(&mut world, loss, 0);
+        world.settle();
+        assert!(world.listed_by(3, 0).is_some() && world.serves(0), "rule 5, after {loss:?}");
+    }
+}
+
+#[test]
+fn a_leftover_keeps_no_member_from_a_new_machine_in_its_flags() {
+    let mut world = healing((4, 3, true));
+    (0..3).for_each(|at| apply(&mut world, Action::Start, at));
+    (0..2).for_each(|at| apply(&mut world, Action::Stop, at));
+    // A sole founder stands for a restore, which has a new cluster id too.
+    world.machines[1].flags.listed = world.machines[3].flags.listed.clone();
+    world.machines[3].flags.listed.retain(|entry| entry.url == url(3));
+    world.machines[3].flags.plan = Plan::Unanimous;
+    apply(&mut world, Action::Start, 3);
+    apply(&mut world, Action::Wipe, 1);
+    assert!(world.listed_by(3, 1).is_some(), "rule 2");
 }
