@@ -34,7 +34,7 @@ impl Marker {
     /// Peer URLs beside the listed ones; see [`KnownUrls`](crate::transport::KnownUrls).
     pub const REACHED_URLS: Self = Self("reached-urls");
     /// This member's peer URL as its flags named it last. Earlier versions expect no line end.
-    pub const LISTED_URL: Self = Self("listed-url");
+    pub const LISTED_URL: Self = Self(own_files::LISTED_URL);
     /// Exists once the member knows of its removal, which its own log may lack.
     pub const REMOVED: Self = Self("removed");
     /// Exists once the member knows that its side was founded by accident.

@@ -25,12 +25,15 @@ pub const SNAP: &str = "snap";
 /// Name of the file with the member's id.
 pub const MEMBER_ID: &str = "member-id";
 
+/// File with the peer URL that the flags, or a restore, have named last.
+pub const LISTED_URL: &str = "listed-url";
+
 /// Small files of the versions that shared their directory with other people's files.
 const FILES: [&str; 13] = [
     "forcing",
     "founded-twice",
     "lineage",
-    "listed-url",
+    LISTED_URL,
     "listed-url.next",
     MEMBER_ID,
     "reached-urls",
