@@ -9,6 +9,7 @@ use super::{
     Handle,
     corruption::is_served,
     handle::{Phase, Running, not_running},
+    lease::pump::LeaseQuery,
     waiters::WaiterGuard,
 };
 use crate::{
@@ -126,22 +127,15 @@ impl Handle {
                 let event = |id| Event::TransferLeader(id, target);
                 running.waiters.ask(&running.inbox, deadline, event).await
             }
-            // Only the sender checks the permission, and its users and leases are far out of date.
-            Some(forward_request::Request::KeepAlive(_))
-                if self.auth_stamp() != 0
-                    && running.status.borrow().awaiting_snapshot.contains(&from) =>
-            {
-                let why = "this member cannot check permissions until it has the data; ask another";
-                Answer::Rejected(Rejected::NotApplied(why.to_owned()))
-            }
-            Some(forward_request::Request::KeepAlive(lease)) => {
-                let question = Question::KeepAlive;
-                let result = self.answer_forwarded(&running, lease, question, deadline).await;
+            Some(forward_request::Request::KeepAlive(id)) => {
+                let query =
+                    LeaseQuery { id, question: Question::KeepAlive, renewer: request.renewer };
+                let result = self.answer_forwarded(&running, query, deadline).await;
                 return ForwardResponse { result: Some(result) };
             }
-            Some(forward_request::Request::TimeToLive(lease)) => {
-                let question = Question::TimeToLive;
-                let result = self.answer_forwarded(&running, lease, question, deadline).await;
+            Some(forward_request::Request::TimeToLive(id)) => {
+                let query = LeaseQuery { id, question: Question::TimeToLive, renewer: None };
+                let result = self.answer_forwarded(&running, query, deadline).await;
                 return ForwardResponse { result: Some(result) };
             }
             Some(forward_request::Request::StateReport(report)) => {
@@ -238,6 +232,7 @@ impl Handle {
             answer
         };
         let answered = async {
+            let request = ForwardRequest { request: Some(request), ..ForwardRequest::default() };
             let forwarded = self.forward(leader, request, deadline).await;
             let role = *running.role.borrow();
             let has_new_leader = role.leader_id != 0 && role.term > term;
@@ -299,11 +294,11 @@ impl Handle {
         ))
     }
 
-    /// Forwards a request to the leader.
+    /// Forwards a request to the leader, with the time that is left for it.
     pub(super) async fn forward(
         &self,
         leader: u64,
-        request: forward_request::Request,
+        request: ForwardRequest,
         deadline: Instant,
     ) -> Result<ForwardResponse, ForwardError> {
         let forwarder = self.shared.forwarder.lock().clone();
@@ -312,7 +307,7 @@ impl Handle {
         };
         let timeout = deadline.saturating_duration_since(Instant::now());
         let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
-        let request = ForwardRequest { request: Some(request), timeout_ms };
+        let request = ForwardRequest { timeout_ms, ..request };
         // Wait longer than the leader: it keeps to the deadline itself, and its answer says more
         // than a connection that is cut at the same moment.
         let time_limit = timeout + Duration::from_secs(1);

@@ -135,7 +135,11 @@ mod tests {
     fn enter(queue: &ForwardQueue, bytes: usize) -> Option<oneshot::Receiver<ForwardResult>> {
         let put = Put { value: vec![0; bytes].into(), ..Put::default() };
         let command = Command { op: Some(Op::Put(put)), ..Command::default() };
-        let request = ForwardRequest { request: Some(Request::Command(command)), timeout_ms: 1 };
+        let request = ForwardRequest {
+            request: Some(Request::Command(command)),
+            timeout_ms: 1,
+            renewer: None,
+        };
         let (answer, answered) = oneshot::channel();
         queue.enter(request, answer).ok().map(|_| answered)
     }

@@ -346,7 +346,7 @@ fn calls() -> Vec<Sample> {
         refusal: join_response::Refusal::UnknownMember.into(),
         members: Some(members()),
     };
-    let ask = |request| ForwardRequest { request: Some(request), timeout_ms: 5_000 };
+    let ask = |request| ForwardRequest { request: Some(request), timeout_ms: 5_000, renewer: None };
     let put = Command { id: Some(id()), op: Some(Op::PutRequest(put_request())), caller: None };
     let report = StateReport {
         member: 2,

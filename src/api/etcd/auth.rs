@@ -70,12 +70,12 @@ impl Etcd {
     }
 
     /// Identifies the user of a stream, and runs `check` for one of its messages. Logs a denial.
-    pub(super) async fn check_message(
+    pub(super) async fn check_message<T>(
         &self,
         path: &str,
         admission: &Admission,
-        check: impl FnOnce(&Self) -> Result<(), Status>,
-    ) -> Result<(), Status> {
+        check: impl FnOnce(&Self) -> Result<T, Status>,
+    ) -> Result<T, Status> {
         let client = admission.client();
         let identified = self.shared.identities.identify(&admission.credentials, client).await;
         let user = identified.as_ref().ok().cloned().flatten();

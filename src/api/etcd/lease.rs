@@ -184,15 +184,17 @@ impl Etcd {
         id: i64,
         admission: &Admission,
     ) -> Result<LeaseKeepAliveResponse, Status> {
-        if self.handle().enforcement() != Enforcement::Off {
-            let check = |etcd: &Self| {
-                etcd.check_user()?;
-                etcd.check_lease(&etcd.view()?, Right::Write, id)
-            };
-            let path = "/etcdserverpb.Lease/LeaseKeepAlive";
-            self.check_message(path, admission, check).await?;
-        }
-        let time = self.handle().keep_lease_alive(id).await;
+        let check = |etcd: &Self| {
+            etcd.check_user()?;
+            etcd.check_lease(&etcd.view()?, Right::Write, id)?;
+            Ok(etcd.requester.caller())
+        };
+        let path = "/etcdserverpb.Lease/LeaseKeepAlive";
+        let caller = match self.handle().enforcement() {
+            Enforcement::Off => None,
+            _ => self.check_message(path, admission, check).await?,
+        };
+        let time = self.handle().keep_lease_alive_for(caller, id).await;
         let time = time.map_err(|rejected| self.rejected(rejected))?;
         let ttl = if time.exists { time.remaining_s } else { 0 };
         Ok(LeaseKeepAliveResponse { header: Some(self.header_now()?), id, ttl })

@@ -175,7 +175,7 @@ pub(super) async fn get(api: &Api, id: i64, head: &Parts) -> Result<Response, Re
 pub(super) async fn keep_alive(api: &Api, id: i64, head: &Parts) -> Result<Response, Refusal> {
     options::none(head.uri.query())?;
     api.check_lease(&api.handle.view()?, Right::Write, id)?;
-    let time = known(id, api.handle.keep_lease_alive(id).await?)?;
+    let time = known(id, api.handle.keep_lease_alive_for(api.requester.caller(), id).await?)?;
     Ok(json(StatusCode::OK, &time_view(id, &time, None)))
 }
 

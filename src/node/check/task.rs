@@ -23,8 +23,8 @@ use crate::{
         handle::{Handle, Running},
     },
     proto::{
-        CheckState, SetAlarm, StateReport, Unit, command::Op, etcdserverpb::AlarmType,
-        forward_request::Request, forward_response::Result as Response,
+        CheckState, ForwardRequest, SetAlarm, StateReport, Unit, command::Op,
+        etcdserverpb::AlarmType, forward_request::Request, forward_response::Result as Response,
     },
     replica::Role,
 };
@@ -248,7 +248,8 @@ impl Handle {
         let Report { member, position, hash } = report;
         let hash = bytes::Bytes::copy_from_slice(&hash);
         let report = StateReport { member, position: Some(position), hash };
-        let request = Request::StateReport(report);
+        let request = Some(Request::StateReport(report));
+        let request = ForwardRequest { request, ..ForwardRequest::default() };
         let answer = self.forward(leader, request, self.deadline()).await;
         match answer.map(|answer| answer.result) {
             Ok(Some(Response::Done(_))) => Ok(()),

@@ -20,7 +20,7 @@ use crate::{
     lease::{Effect, Event, Fate, Keeper, Question, Reply},
     metrics::Metrics,
     node::handle::{Handle, Running},
-    proto::{Command, command::Op},
+    proto::{Command, Renewer, command::Op},
     replica::{self, Answer},
 };
 
@@ -28,11 +28,19 @@ use crate::{
 /// leadership confirmation.
 const MAX_RUN: usize = 4096;
 
+/// Question about a lease.
+#[derive(Debug, Clone)]
+pub(in crate::node) struct LeaseQuery {
+    pub id: i64,
+    pub question: Question,
+    /// Client whose permission to renew the lease is checked.
+    pub renewer: Option<Renewer>,
+}
+
 /// Question to the lease keeper, with the channel for its reply.
 #[derive(Debug)]
 pub(in crate::node) struct KeeperQuery {
-    pub id: i64,
-    pub question: Question,
+    pub query: LeaseQuery,
     pub reply: oneshot::Sender<Reply>,
 }
 
@@ -81,16 +89,15 @@ impl LeasePump {
             let mut events = Vec::new();
             tokio::select! {
                 () = self.feed.changed() => {}
-                Some(asking) = self.questions.recv() => events.push(self.take_in(asking)),
+                Some(asking) = self.questions.recv() => events.extend(self.take_in(asking)?),
                 Some(event) = self.under_way.next() => events.push(event),
             }
             while let Some(Some(event)) = self.under_way.next().now_or_never() {
                 events.push(event);
             }
-            while events.len() < MAX_RUN
-                && let Ok(asking) = self.questions.try_recv()
-            {
-                events.push(self.take_in(asking));
+            for _ in events.len()..MAX_RUN {
+                let Ok(asking) = self.questions.try_recv() else { break };
+                events.extend(self.take_in(asking)?);
             }
             // Taken only now, so that the news includes everything that happened before these
             // events.
@@ -105,11 +112,22 @@ impl LeasePump {
         }
     }
 
-    fn take_in(&mut self, asking: KeeperQuery) -> Event {
+    /// Returns the keeper's event for a question, unless the leader's state does not permit it.
+    fn take_in(&mut self, asking: KeeperQuery) -> Result<Option<Event>, Fatal> {
+        let KeeperQuery { query: LeaseQuery { id, question, renewer }, reply } = asking;
+        if let Some(renewer) = renewer.filter(|_| self.handle.auth_stamp() != 0) {
+            let view = self.running.view.read().view.clone();
+            if view.check_renewal(&renewer, id)?.is_err() {
+                // A member that lags may have ignored valid credentials, so this is no final denial.
+                let why =
+                    "this member cannot check permissions until it has caught up; ask another";
+                let _gone = reply.send(Reply::Rejected(Rejected::NotApplied(why.to_owned())));
+                return Ok(None);
+            }
+        }
         self.last_ticket += 1;
-        let KeeperQuery { id, question, reply } = asking;
         self.askers.insert(self.last_ticket, reply);
-        Event::Ask { ticket: self.last_ticket, id, question }
+        Ok(Some(Event::Ask { ticket: self.last_ticket, id, question }))
     }
 
     async fn execute(&mut self, effects: Vec<Effect>) -> Result<(), Fatal> {

@@ -10,13 +10,16 @@ use tokio::{
 
 use super::{
     feed::LeaseFeed,
-    pump::{KeeperQuery, LeasePump},
+    pump::{KeeperQuery, LeasePump, LeaseQuery},
 };
 use crate::{
     error::Rejected,
     lease::{Keeper, Options, Question, Reply},
     node::{Handle, Parts, forwarding::RETRY_PAUSE, handle::Running},
-    proto::{LeaseTime, forward_request::Request, forward_response::Result as Response},
+    proto::{
+        Caller, ForwardRequest, LeaseTime, Renewer, forward_request::Request,
+        forward_response::Result as Response,
+    },
     transport::ForwardError,
 };
 
@@ -28,7 +31,21 @@ impl Handle {
     /// When the leader cannot be reached or did not confirm that it still leads. Retrying is always
     /// safe.
     pub async fn keep_lease_alive(&self, id: i64) -> Result<LeaseTime, Rejected> {
-        self.ask_leader(id, Question::KeepAlive).await
+        self.ask_leader(LeaseQuery { id, question: Question::KeepAlive, renewer: None }).await
+    }
+
+    /// Renews a lease for a client, if the leader's state permits that. This member's own users and leases
+    /// may be out of date.
+    ///
+    /// # Errors
+    /// As [`Handle::keep_lease_alive`], and when the leader finds no user or no permission.
+    pub async fn keep_lease_alive_for(
+        &self,
+        caller: Option<Caller>,
+        id: i64,
+    ) -> Result<LeaseTime, Rejected> {
+        let renewer = Some(Renewer { caller });
+        self.ask_leader(LeaseQuery { id, question: Question::KeepAlive, renewer }).await
     }
 
     /// Returns the remaining time of a lease by the leader's clock, in whole seconds. 0 means that
@@ -37,7 +54,8 @@ impl Handle {
     /// # Errors
     /// As [`Handle::keep_lease_alive`].
     pub async fn lease_time(&self, id: i64) -> Result<LeaseTime, Rejected> {
-        self.ask_leader(id, Question::TimeToLive).await.map_err(|rejected| match rejected {
+        let query = LeaseQuery { id, question: Question::TimeToLive, renewer: None };
+        self.ask_leader(query).await.map_err(|rejected| match rejected {
             Rejected::Unknown(why) => Rejected::NotApplied(why),
             other => other,
         })
@@ -45,7 +63,7 @@ impl Handle {
 
     /// Asks the present leader. Questions are idempotent, so this retries until there is an answer
     /// or the deadline has passed.
-    async fn ask_leader(&self, id: i64, question: Question) -> Result<LeaseTime, Rejected> {
+    async fn ask_leader(&self, query: LeaseQuery) -> Result<LeaseTime, Rejected> {
         self.check_sound()?;
         let deadline = self.deadline();
         let running = self.running(deadline).await?;
@@ -55,12 +73,12 @@ impl Handle {
             let leader = role.borrow_and_update().leader_id;
             let mut why = "the cluster has no leader".to_owned();
             let answer = if leader == self.shared.id {
-                ask_own(&running, id, question, deadline).await
+                ask_own(&running, query.clone(), deadline).await
             } else if leader != 0 {
                 let mut led = role.clone();
                 let gone = led.wait_for(|role| role.leader_id != leader);
                 tokio::select! {
-                    answer = self.ask_member(leader, id, question, deadline) => answer,
+                    answer = self.ask_member(leader, query.clone(), deadline) => answer,
                     _ = gone => Err(ForwardError::Unknown(format!("member {leader} lost its lead"))),
                 }
             } else {
@@ -97,14 +115,15 @@ impl Handle {
     async fn ask_member(
         &self,
         leader: u64,
-        id: i64,
-        question: Question,
+        query: LeaseQuery,
         deadline: Instant,
     ) -> Result<Reply, ForwardError> {
-        let request = match question {
-            Question::KeepAlive => Request::KeepAlive(id),
-            Question::TimeToLive => Request::TimeToLive(id),
-        };
+        let request = Some(match query.question {
+            Question::KeepAlive => Request::KeepAlive(query.id),
+            Question::TimeToLive => Request::TimeToLive(query.id),
+        });
+        let request =
+            ForwardRequest { request, renewer: query.renewer, ..ForwardRequest::default() };
         let response = self.forward(leader, request, deadline).await?;
         Ok(Reply::Rejected(match response.result {
             Some(Response::Lease(time)) => return Ok(Reply::Lease(time)),
@@ -121,11 +140,10 @@ impl Handle {
     pub(in crate::node) async fn answer_forwarded(
         &self,
         running: &Running,
-        id: i64,
-        question: Question,
+        query: LeaseQuery,
         deadline: Instant,
     ) -> Response {
-        match ask_own(running, id, question, deadline).await {
+        match ask_own(running, query, deadline).await {
             Ok(Reply::Lease(time)) => Response::Lease(time),
             Ok(Reply::NotLeader) => Response::NotLeader(running.role.borrow().leader_id),
             Ok(Reply::Rejected(Rejected::Overloaded(why))) => Response::Overloaded(why),
@@ -142,12 +160,11 @@ impl Handle {
 /// Asks the lease keeper of this member.
 async fn ask_own(
     running: &Running,
-    id: i64,
-    question: Question,
+    query: LeaseQuery,
     deadline: Instant,
 ) -> Result<Reply, ForwardError> {
     let (reply, answer) = oneshot::channel();
-    match running.leases.try_send(KeeperQuery { id, question, reply }) {
+    match running.leases.try_send(KeeperQuery { query, reply }) {
         Ok(()) => {}
         Err(TrySendError::Full(_)) => {
             let why = "too many leases are being renewed; try again later".to_owned();

@@ -33,7 +33,7 @@ async fn forwarded_requests_are_limited_and_leases_have_a_limit_of_their_own() {
         assert!(start.elapsed() < TIMEOUT, "the 97th was never refused");
     }
     let renewal = forward_request::Request::KeepAlive(Default::default());
-    let renewal = ForwardRequest { request: Some(renewal), timeout_ms: 1_000 };
+    let renewal = ForwardRequest { request: Some(renewal), timeout_ms: 1_000, renewer: None };
     let answer = forwarder.forward(renewal, TIMEOUT).await;
     assert!(answer.is_ok(), "{answer:?}");
 

@@ -103,7 +103,8 @@ async fn a_connection_serves_on_if_no_successor_can_be_opened() {
 async fn a_keep_alive_gives_up_a_silent_connection_before_a_command_does() {
     let mut leader = FakeLeader::start(Duration::from_secs(2));
     let commands = leader.open(command(1)).await;
-    let renewal = ForwardRequest { request: Some(Request::KeepAlive(7)), timeout_ms: 1 };
+    let renewal =
+        ForwardRequest { request: Some(Request::KeepAlive(7)), timeout_ms: 1, renewer: None };
     let _leases = leader.open(renewal).await;
     assert!(matches!(leader.next_result().await, Err(ForwardError::Unknown(_))));
     commands.answer(0, &command(1));

@@ -23,7 +23,11 @@ use crate::{
 const FOR_EVER: u64 = u64::MAX;
 
 pub(super) fn command(timeout_ms: u64) -> ForwardRequest {
-    ForwardRequest { request: Some(Request::Command(Command::default())), timeout_ms }
+    ForwardRequest {
+        request: Some(Request::Command(Command::default())),
+        timeout_ms,
+        renewer: None,
+    }
 }
 
 /// Returns a forwarder to the leader 2 at `url` that never takes it for silent, and its directory.
@@ -126,7 +130,11 @@ impl FakeLeader {
 #[tokio::test]
 async fn no_command_and_no_keep_alive_waits_for_the_answer_to_an_earlier_one() {
     let mut leader = FakeLeader::start(10 * TIMEOUT);
-    let renewal = |timeout_ms| ForwardRequest { request: Some(Request::KeepAlive(7)), timeout_ms };
+    let renewal = |timeout_ms| ForwardRequest {
+        request: Some(Request::KeepAlive(7)),
+        timeout_ms,
+        renewer: None,
+    };
     let kinds: [fn(u64) -> ForwardRequest; 2] = [command, renewal];
     for kind in kinds {
         let mut stream = leader.open(kind(0)).await;
@@ -247,7 +255,8 @@ async fn a_follower_without_streams_gets_the_answers_of_its_batch_one_by_one() {
 #[tokio::test]
 async fn a_refused_stream_of_either_kind_is_reported() {
     let url = serve(Router::new().fallback(async || StatusCode::SERVICE_UNAVAILABLE));
-    let keep_alive = ForwardRequest { request: Some(Request::KeepAlive(7)), timeout_ms: 1 };
+    let keep_alive =
+        ForwardRequest { request: Some(Request::KeepAlive(7)), timeout_ms: 1, renewer: None };
     for request in [command(1), keep_alive] {
         let (forwarder, _) = patient(&url);
         assert_eq!(forwarder.failure(), None);

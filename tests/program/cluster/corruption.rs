@@ -171,7 +171,11 @@ async fn corrupt_member_raises_an_alarm_stops_serving_and_can_be_replaced() {
 /// Sends a state hash to the leader, in the name of the member with this identity.
 async fn report(cluster: &Cluster, leader: u64, from: &Identity, report: StateReport) -> Said {
     let client = reqwest::Client::builder().no_proxy().build().expect("a client");
-    let request = ForwardRequest { request: Some(Request::StateReport(report)), timeout_ms: 1_000 };
+    let request = ForwardRequest {
+        request: Some(Request::StateReport(report)),
+        timeout_ms: 1_000,
+        renewer: None,
+    };
     let answer = client
         .post(format!("{}/raft/forward", cluster.node(leader).peer_url()))
         .header("x-metastore-protocol", "2")

@@ -8,6 +8,7 @@ use super::{
     users::{ROOT, enable_users, log_in},
     wire::{Answer, Port},
 };
+use crate::disk_full::incompressible;
 
 /// Makes a change after a read has been identified, and before it is checked. Returns the read's answer.
 async fn read_across(port: Port, call: &str, change: &str) -> Answer {
@@ -131,4 +132,32 @@ async fn a_revoked_token_administers_nothing_at_a_member_that_lags() {
             connection.answer(false).await.is(401);
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_lags_renews_no_lease_without_a_user() {
+    let mut cluster = Cluster::start_with(3, &[("--bcrypt-cost", "4")]).await;
+    let leader_id = cluster.leader().await;
+    let follower_id = leader_id % 3 + 1;
+    let leader = Port(cluster.node(leader_id).client_port());
+    let follower = Port(cluster.node(follower_id).client_port());
+    leader.post("/v3/lease/grant", r#"{"ID":8,"TTL":600}"#).await.is(200);
+    follower.post("/-/leases/8/keepalive", "").await.is(200);
+    let mut connection = follower.connect().await;
+
+    // The follower has to apply these values before it learns of the users.
+    cluster.node_mut(follower_id).pause();
+    for (number, value) in incompressible(8 << 20).chunks(1 << 20).enumerate() {
+        leader.send("PUT", &format!("/{number}"), &[], value).await.is(204);
+    }
+    enable_users(leader).await;
+    let renewal =
+        "POST /-/leases/8/keepalive HTTP/1.1\r\nHost: localhost\r\nContent-Length: 0\r\n\r\n";
+    connection.write(renewal.as_bytes()).await;
+    cluster.node_mut(follower_id).resume();
+    let answer = connection.answer(false).await;
+    assert!([401, 503].contains(&answer.status), "{}", answer.status);
+
+    let token = log_in(follower, ROOT).await;
+    follower.send("POST", "/-/leases/8/keepalive", &[("Authorization", &token)], b"").await.is(200);
 }

@@ -34,6 +34,7 @@ use crate::{
     error::Fatal,
     proto::{
         Alarms, AppliedState, Caller, Change, KeyRecord, LeaseRecord, LogPosition, Refused,
+        Renewer,
         etcdserverpb::{RangeRequest, RangeResponse, TxnRequest, TxnResponse},
     },
     storage::{Engine, Family, HistoryPin},
@@ -72,6 +73,15 @@ impl<E: Engine> View<E> {
     pub fn check_lease(&self, caller: Option<&Caller>, right: Right, lease: i64) -> Ruled<()> {
         let attached = |lease, from: &[u8]| decode::first_attached(self.engine(), lease, from);
         self.auth.get().check_lease(caller, right, lease, &attached)
+    }
+
+    /// Checks a renewal at the leader; see [`Auth::check_renewal`](super::Auth::check_renewal).
+    ///
+    /// # Errors
+    /// As [`View::check_lease`].
+    pub fn check_renewal(&self, renewer: &Renewer, lease: i64) -> Ruled<()> {
+        let attached = |lease, from: &[u8]| decode::first_attached(self.engine(), lease, from);
+        self.auth.get().check_renewal(renewer, lease, &attached)
     }
 
     fn engine(&self) -> &E {

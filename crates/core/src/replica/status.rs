@@ -28,8 +28,6 @@ pub struct Status {
     pub hears_rival: bool,
     /// Whether this member follows a leader that has sent a message within an election timeout.
     pub hears_leader: bool,
-    /// Members whose next entry the leader's log has dropped. Empty on other members.
-    pub awaiting_snapshot: Vec<u64>,
     /// Progress of each member as the leader knows it: its id, the index up to which it has the
     /// log, and whether it was recently active. Empty on other members.
     pub peers: Vec<(u64, u64, bool)>,
@@ -41,15 +39,11 @@ impl<E: Engine> Replica<E> {
         let raft = &self.node.raft;
         let log = self.node.store();
         let mut peers = Vec::new();
-        let mut awaiting_snapshot = Vec::new();
         if self.leads() {
             for member in &self.members.members {
                 if let Some(progress) = raft.prs().get(member.id) {
                     let own = member.id == self.options.id;
                     peers.push((member.id, progress.matched, own || progress.recent_active));
-                    if !own && progress.next_idx < log.first() {
-                        awaiting_snapshot.push(member.id);
-                    }
                 }
             }
         }
@@ -64,7 +58,6 @@ impl<E: Engine> Replica<E> {
             term_history: self.term_history.clone(),
             hears_rival: self.hears_rival(),
             hears_leader: self.hears_leader(),
-            awaiting_snapshot,
             pending_proposals: self.proposals.pending(),
             peers,
         }

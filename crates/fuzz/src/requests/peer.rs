@@ -260,7 +260,11 @@ mod tests {
 
         let remove = metastore::proto::RemoveMember { id: PEER };
         let command = Command { id: None, op: Some(Op::RemoveMember(remove)), caller: None };
-        let request = ForwardRequest { request: Some(Request::Command(command)), timeout_ms: 1 };
+        let request = ForwardRequest {
+            request: Some(Request::Command(command)),
+            timeout_ms: 1,
+            renewer: None,
+        };
         assert!(!is_harmless(&request.encode_to_vec()));
         assert!(is_harmless(b""));
     }

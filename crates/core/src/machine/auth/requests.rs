@@ -10,7 +10,7 @@ use crate::{
         stop::{Stopped, ruled},
     },
     proto::{
-        Caller, Command, Refused,
+        Caller, Command, Refused, Renewer,
         command::Op,
         etcdserverpb::{DeleteRangeRequest, PutRequest, TxnRequest, request_op::Request},
     },
@@ -89,6 +89,29 @@ impl Auth {
         attached: Attached<'_>,
     ) -> Ruled<()> {
         ruled(self.check_attached(caller, right, lease, attached))
+    }
+
+    /// Checks a renewal that a member has permitted by its own state, which may be older than this one.
+    /// A change of users or roles since then refuses it only if it has ended the login or the permission.
+    ///
+    /// # Errors
+    /// As [`Auth::check_lease`]. Also refused without a user, even if the lease has no keys.
+    pub fn check_renewal(
+        &self,
+        renewer: &Renewer,
+        lease: i64,
+        attached: Attached<'_>,
+    ) -> Ruled<()> {
+        let mut caller = renewer.caller.clone();
+        if let Err(refused) = self.check_caller(caller.as_ref()) {
+            return Ok(Err(refused));
+        }
+        if let Some(caller) =
+            caller.as_mut().filter(|it| self.keeps_login(&it.user, it.auth_revision))
+        {
+            caller.auth_revision = self.revision;
+        }
+        self.check_lease(caller.as_ref(), Right::Write, lease, attached)
     }
 
     fn check_put(

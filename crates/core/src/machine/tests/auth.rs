@@ -16,7 +16,7 @@ use crate::{
         Auth, Right, StateMachine, TokenChange, auth::replace, command, hash_without_passwords,
     },
     proto::{
-        Caller, ChangeAuth, Command, GrantLease, GrantToken, Refused, RevokeLease, Unit,
+        Caller, ChangeAuth, Command, GrantLease, GrantToken, Refused, Renewer, RevokeLease, Unit,
         authpb::{Permission, Role, UserAddOptions, permission::Type},
         change_auth::Change,
         command::Op,
@@ -315,6 +315,58 @@ fn a_lease_needs_the_permission_for_all_of_its_keys() {
         assert!(!matches!(answer, Is::Refused(_)), "{id}: {answer:?}");
     }
     assert_eq!(machine.view().get(b"a").unwrap(), None, "it was deleted with the lease");
+}
+
+/// Returns the commands that can change whether `ann` may renew the lease 1, and one that cannot.
+fn changes_around_a_renewal() -> [Op; 9] {
+    let attach =
+        |key| Op::PutRequest(PutRequest { key: text(key), lease: 1, ..PutRequest::default() });
+    [
+        change(Change::Enable(Unit {})),
+        change(Change::Disable(Unit {})),
+        grant("r", Type::Readwrite, "a", ""),
+        revoke("r", "a", ""),
+        attach("a"),
+        attach("x"),
+        change_password("ann"),
+        delete_user("ann"),
+        add_role("unrelated"),
+    ]
+}
+
+#[test]
+fn the_leader_judges_a_renewal_by_its_own_state_however_far_the_sender_lags() {
+    let ops = changes_around_a_renewal();
+    let orders = (0..ops.len().pow(4))
+        .map(|number| [0, 1, 2, 3].map(|digit| &ops[number / ops.len().pow(digit) % ops.len()]));
+    let mut verdicts = [0; 2];
+    for order in orders {
+        let mut leader = with_users();
+        apply_one(&mut leader, Op::GrantLease(GrantLease { id: 1, ttl_s: 60 }));
+        // A sender may have identified `ann` after any entry, if it has seen no end of her login.
+        let mut logins = vec![(None, false)];
+        for op in order {
+            let caller = fresh(&leader, "root");
+            let (_, tokens) = ask(&mut leader, caller, op.clone());
+            logins.iter_mut().for_each(|(_, is_valid)| *is_valid &= tokens.is_empty());
+            if leader.auth().is_enabled() && leader.auth().user("ann").is_some() {
+                logins.push((fresh(&leader, "ann"), true));
+            }
+        }
+        let view = leader.view();
+        let has_keys = !view.lease_keys(1).unwrap().is_empty();
+        let may_write =
+            view.check_lease(fresh(&leader, "ann").as_ref(), Right::Write, 1).unwrap().is_ok();
+        for (caller, is_valid) in logins {
+            let is_user = is_valid || (caller.is_some() && !has_keys);
+            let expected = !leader.auth().is_enabled() || (is_user && may_write);
+            let renewer = Renewer { caller };
+            let checked = view.check_renewal(&renewer, 1).unwrap();
+            assert_eq!(checked.is_ok(), expected, "{renewer:?} after {order:?}");
+            verdicts[usize::from(expected)] += 1;
+        }
+    }
+    assert!(verdicts.iter().all(|count| *count > 1_000), "{verdicts:?}");
 }
 
 #[test]
