@@ -121,7 +121,7 @@ pub enum Event {
     CallersAwaited,
     /// This peer has refused a stream, because it knows that this member has had this state.
     Outdated(u64, DurableState),
-    /// A member has sent its report by [`Effect::NotifyRival`], from this address.
+    /// A member has sent a notice by [`Effect::NotifyRival`], from this address.
     Notified(Box<Report>, String),
     /// A period has ended in which a rival that still runs would have repeated its notice.
     NoticePeriodEnded,
@@ -168,8 +168,8 @@ pub enum Effect {
     AskToBind(String, u64),
     /// Ask the leader at this URL for a place in its cluster.
     AskForAdmission(String, Application),
-    /// Send this member's report to the rival at this URL. Only a side with a quorum does so. Each
-    /// survey repeats it, so it may be lost.
+    /// Send a notice to this URL: this member's report to a rival, which only a side with a quorum does,
+    /// or the URLs of rivals to a member of its side. Each survey repeats it, so it may be lost.
     NotifyRival(String, Box<FoundingHello>),
     /// Pass the members that a peer of the same side knows to the transport.
     Learn(Members),

@@ -14,7 +14,8 @@
 //! Older copies that have gone on keep their lineage, so the [`TermHistory`] must fit too.
 //! Members of a real etcd form a side of their own.
 //!
-//! Calls may work in one direction only. So a side that outranks a rival also *notifies* it.
+//! Calls may work in one direction only. So a side that outranks a rival also *notifies* it, and a
+//! member in doubt names the rival to the others of its side.
 //!
 //! # Rules
 //!
@@ -96,7 +97,7 @@ pub struct Lifecycle {
     surveys: u32,
     /// Number of surveys in a row that did not find a joining member at the URL it was added with.
     misses: u32,
-    /// URLs of callers that the next survey includes.
+    /// URLs that the next survey includes: those of callers, and of rivals that a peer has named.
     callers: BTreeSet<String>,
     /// Whether [`Event::CallersAwaited`] is still to come.
     awaits_callers: bool,
@@ -184,18 +185,21 @@ impl Lifecycle {
             Event::BindAnswered(url, answer) => self.finish_joining(&url, answer, effects),
             Event::AdmissionAnswered(answer) => self.take_admission(answer, effects),
             Event::CopiesRead(copies) => self.copies = Some(copies),
-            Event::Called(cluster_id, url) => {
-                let is_of_interest = self.cluster_id() == Some(cluster_id) || self.heals();
-                if is_of_interest && self.callers.len() < MAX_CONTACTS {
-                    self.callers.insert(url);
-                }
-            }
+            Event::Called(cluster_id, url) => self.note_caller(cluster_id, url),
             Event::CallersAwaited => self.awaits_callers = false,
             // The peer may be a rival, whose memory does not count. The next survey shows that.
             Event::Outdated(peer, known) => _ = self.refusals.learn(peer, &known),
             Event::Notified(sender, address) => self.keep_notice(&sender, &address),
             Event::NoticePeriodEnded => self.age_notice(),
             Event::Removed => self.leave(effects),
+        }
+    }
+
+    /// Adds a URL to the next survey.
+    fn note_caller(&mut self, cluster_id: u64, url: String) {
+        let is_of_interest = self.cluster_id() == Some(cluster_id) || self.heals();
+        if is_of_interest && self.callers.len() < MAX_CONTACTS {
+            self.callers.insert(url);
         }
     }
 

@@ -5,6 +5,9 @@
 //!
 //! The receiver cannot check that the sender has a quorum, and the sender may be a copy that was forced
 //! for a drill. So a notice leaves nothing on the disk, and its doubt ends when the notices do.
+//!
+//! It may also be the side that must stop which makes all calls, and only one of its members may know the
+//! rival's URL. That member names the URL to the others, which then survey the rival themselves.
 
 use super::{Effect, Lifecycle, Report, Survey, advice, standing::outranking};
 use crate::proto::{FoundingHello, Members};
@@ -43,9 +46,28 @@ impl Lifecycle {
         }
     }
 
+    /// Names the rivals with a quorum to the other members of this side, while this one is in doubt.
+    pub(super) fn name_rivals(&self, own: &Report, survey: &Survey, effects: &mut Vec<Effect>) {
+        let cluster_id = own.hello.cluster_id;
+        let peers = || survey.reports().filter(|(_, peer)| peer.hello.cluster_id == cluster_id);
+        let rivals = peers().filter(|(_, it)| it.is_rival_of(own) && survey.has_quorum(it, None));
+        let rival_urls = Vec::from_iter(rivals.map(|(url, _)| url.clone()));
+        if self.doubt().is_none() || rival_urls.is_empty() || mutant!(NameNoRival) {
+            return;
+        }
+        // Without a lineage it fits every side, so no receiver takes its sender for a rival.
+        let notice = FoundingHello { cluster_id, rival_urls, ..FoundingHello::default() };
+        for (url, _) in peers().filter(|(_, peer)| peer.fits(own) && !peer.has_withdrawn()) {
+            effects.push(Effect::NotifyRival(url.clone(), Box::new(notice.clone())));
+        }
+    }
+
     /// Keeps the notice of a rival, unless this side outranks it. The next survey acts on it, because it
     /// may find that rival, and then knows more.
     pub(super) fn keep_notice(&mut self, sender: &Report, address: &str) {
+        for url in &sender.hello.rival_urls {
+            self.note_caller(sender.hello.cluster_id, url.clone());
+        }
         // One notice in a period is enough, and several senders would alternate in the log.
         if self.notice.as_ref().is_some_and(|notice| notice.is_recent) {
             return;

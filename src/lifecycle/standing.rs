@@ -78,6 +78,7 @@ impl Lifecycle {
         }
         self.run(effects);
         self.notify_rivals(&own, survey, effects);
+        self.name_rivals(&own, survey, effects);
         // An older list has only former URLs, and would look like a change of this member's own.
         let is_ahead = |peer: &&Report| peer.hello.applied_index > own.hello.applied_index;
         let ahead = survey.side_of(&own).filter(is_ahead);

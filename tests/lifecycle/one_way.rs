@@ -136,6 +136,38 @@ fn a_forced_side_without_a_quorum_stops_nobody() {
 }
 
 #[test]
+fn a_forced_side_stops_whole_although_only_its_survivor_knows_the_rival() {
+    let five_machines = forced_worlds().filter(|(world, _)| world.machines.len() == 5);
+    for (mut grown_again, survivor) in five_machines {
+        let [rival, added @ ..] = [1, 2, 3].map(|offset| (survivor + offset) % 5);
+        let mut knows_survivor = grown_again.clone();
+        assert!(knows_survivor.act(Action::Start, rival));
+        knows_survivor.machines[survivor].is_firewalled = false;
+        knows_survivor.settle();
+        for at in added {
+            grown_again.machines[at].is_firewalled = true;
+            assert!(grown_again.act(Action::Add, at));
+            grown_again.settle();
+        }
+        // A force that knew of the survivor's outranks it. Otherwise neither side wins.
+        for is_outranked in [false, true] {
+            let mut world = grown_again.clone();
+            if is_outranked {
+                world.machines[rival].disk = knows_survivor.machines[rival].disk.clone();
+            }
+            assert!(world.act(Action::Force, rival));
+            world.settle();
+            world.check();
+            assert_eq!(serving(&world), [rival], "rule 1, outranked: {is_outranked}");
+
+            assert!(world.act(Action::Stop, rival));
+            world.settle();
+            assert!(added.iter().all(|at| world.serves(*at) != is_outranked), "rule 2");
+        }
+    }
+}
+
+#[test]
 fn a_grown_cluster_stops_wiped_founders_that_cannot_call_it() {
     for (shape, wiped) in [((3, 1, false), 1), ((5, 3, false), 2)] {
         let mut world = grown(empty(shape));

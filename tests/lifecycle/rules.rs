@@ -3,6 +3,7 @@
 use metastore::{
     lifecycle::{Effect, Mark},
     machine,
+    proto::Member,
 };
 
 use super::{
@@ -69,7 +70,8 @@ impl World {
             let written = world.data_mut(first).clone();
             // Sides can talk if one has the address of the other.
             let members = written.members();
-            let known = members.members.iter().chain(&written.dismissed);
+            let dismissed = self.dismissed_by_side_of(first);
+            let known = members.members.iter().chain(&written.dismissed).chain(dismissed);
             for second in known.map(|member| machine_at(&member.peer_url)) {
                 let is_rival = world.data(second).is_some_and(|data| {
                     // A healing member can found a cluster by accident, which has an id of its own.
@@ -86,6 +88,19 @@ impl World {
                 assert!(!both, "rule 1: {first} and {second} both acknowledge writes");
             }
         }
+    }
+
+    /// Returns the former members that a running peer of a member knows from its force, and reaches.
+    fn dismissed_by_side_of(&self, at: usize) -> Vec<&Member> {
+        let Some(own) = self.data(at) else { return Vec::new() };
+        let mut known = Vec::new();
+        for peer in own.members().members.iter().map(|member| machine_at(&member.peer_url)) {
+            let is_ally = |data: &&Data| Self::are_allies(own, data) && self.reaches(peer, at);
+            let dismissed =
+                self.data(peer).filter(is_ally).into_iter().flat_map(|it| &it.dismissed);
+            known.extend(dismissed.filter(|it| self.reaches(peer, machine_at(&it.peer_url))));
+        }
+        known
     }
 
     /// Returns whether two members could run raft together.

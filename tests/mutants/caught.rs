@@ -156,7 +156,7 @@ impl Check {
             Self::Lifecycle => "lifecycle::the_rules_hold_in_every_order_of_actions_for_three",
             Self::OlderCopies => "lifecycle::older_copies::",
             Self::BesideEtcd => "lifecycle::beside_etcd::the_rules_hold_for_every_mix_with",
-            Self::OneWay => "lifecycle::one_way::a_forced_side_without_a_quorum",
+            Self::OneWay => "lifecycle::one_way::a_forced_side_",
             Self::OverlappingForces => "lifecycle::overlapping_forces::one_force_keeps",
             Self::Listings => "lifecycle::listings::",
             Self::ReusedMachines => "lifecycle::reused_machines::",
@@ -231,7 +231,7 @@ impl Check {
             | Mutant::DisownBinding => Self::Lifecycle,
             Mutant::IgnoreOtherHistory | Mutant::DeleteOnlyCopy => Self::OlderCopies,
             Mutant::IgnoreEtcd => Self::BesideEtcd,
-            Mutant::NotifyWithoutQuorum => Self::OneWay,
+            Mutant::NotifyWithoutQuorum | Mutant::NameNoRival => Self::OneWay,
             Mutant::OvertakeLowerClaim => Self::OverlappingForces,
             Mutant::TakeIdFromLeftover
             | Mutant::TakeIdFromOlderList

@@ -162,6 +162,8 @@ mutants! {
     IgnoreEtcd,
     /// A side without a quorum notifies its rivals.
     NotifyWithoutQuorum,
+    /// A member in doubt does not name its rival to the others of its side.
+    NameNoRival,
     /// Two leaders of one term count as the same one.
     IgnoreLeaderNonce,
     /// A member follows a leader that lacks committed entries and has committed none of its own yet.
