@@ -169,7 +169,7 @@ pub enum Effect {
     /// Ask the leader at this URL for a place in its cluster.
     AskForAdmission(String, Application),
     /// Send a notice to this URL: this member's report to a rival, which only a side with a quorum does,
-    /// or the URLs of rivals to a member of its side. Each survey repeats it, so it may be lost.
+    /// or a rival's report or URL to a member of its side. Each survey repeats it, so it may be lost.
     NotifyRival(String, Box<FoundingHello>),
     /// Pass the members that a peer of the same side knows to the transport.
     Learn(Members),

@@ -7,7 +7,8 @@
 //! for a drill. So a notice leaves nothing on the disk, and its doubt ends when the notices do.
 //!
 //! It may also be the side that must stop which makes all calls, and only one of its members may know the
-//! rival's URL. That member names the URL to the others, which then survey the rival themselves.
+//! rival's URL. That member passes a winner's report on to the others as a notice. Of any other rival
+//! it names the URL, and they survey it themselves.
 
 use super::{Effect, Lifecycle, Report, Survey, advice, standing::outranking};
 use crate::proto::{FoundingHello, Members};
@@ -51,12 +52,20 @@ impl Lifecycle {
         let cluster_id = own.hello.cluster_id;
         let peers = || survey.reports().filter(|(_, peer)| peer.hello.cluster_id == cluster_id);
         let rivals = peers().filter(|(_, it)| it.is_rival_of(own) && survey.has_quorum(it, None));
-        let rival_urls = Vec::from_iter(rivals.map(|(url, _)| url.clone()));
-        if self.doubt().is_none() || rival_urls.is_empty() || mutant!(NameNoRival) {
+        let rivals = Vec::from_iter(rivals);
+        if self.doubt().is_none() || rivals.is_empty() || mutant!(NameNoRival) {
             return;
         }
-        // Without a lineage it fits every side, so no receiver takes its sender for a rival.
-        let notice = FoundingHello { cluster_id, rival_urls, ..FoundingHello::default() };
+        let notice = match rivals.iter().find(|(_, rival)| outranking(rival, own).is_some()) {
+            // Members that reach a winner stop for good. One outdated flag and a drill must not do that
+            // to a whole cluster, so the others only get the notice that the winner would send.
+            Some((_, winner)) => winner.hello.clone(),
+            // Without a lineage it fits every side, so no receiver takes its sender for a rival.
+            None => {
+                let rival_urls = rivals.iter().map(|(url, _)| String::clone(url)).collect();
+                FoundingHello { cluster_id, rival_urls, ..FoundingHello::default() }
+            }
+        };
         for (url, _) in peers().filter(|(_, peer)| peer.fits(own) && !peer.has_withdrawn()) {
             effects.push(Effect::NotifyRival(url.clone(), Box::new(notice.clone())));
         }

@@ -160,9 +160,10 @@ fn a_forced_side_stops_whole_although_only_its_survivor_knows_the_rival() {
             world.check();
             assert_eq!(serving(&world), [rival], "rule 1, outranked: {is_outranked}");
 
+            // The rival may have been a copy for a drill.
             assert!(world.act(Action::Stop, rival));
             world.settle();
-            assert!(added.iter().all(|at| world.serves(*at) != is_outranked), "rule 2");
+            assert!(added.iter().all(|at| world.serves(*at)), "rule 2, outranked: {is_outranked}");
         }
     }
 }
