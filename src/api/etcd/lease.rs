@@ -10,7 +10,7 @@ use super::{
     status::{self, Error},
 };
 use crate::proto::{
-    GrantLease, LeaseRecord, RevokeLease,
+    Caller, GrantLease, LeaseRecord, RevokeLease,
     command::Op,
     etcdserverpb::{
         LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
@@ -21,8 +21,9 @@ use crate::proto::{
 };
 use crate::{
     api::admission::Admission,
+    error::Rejected,
     machine::{Right, View},
-    node::Enforcement,
+    node::{Enforcement, RENEWER_REFUSED},
     storage::rocks::RocksEngine,
 };
 
@@ -177,26 +178,40 @@ impl Etcd {
         self.ruled(self.requester.check_lease(view, right, lease))
     }
 
-    /// Renews a lease. The user needs the right to write all its keys, or the lease would keep them
-    /// for longer than an administrator wants.
+    /// Renews a lease. A member that the leader contradicts catches up and decides again, so that a
+    /// stream with valid credentials goes on, and any other ends with the real reason.
     async fn renew(
         &self,
         id: i64,
         admission: &Admission,
     ) -> Result<LeaseKeepAliveResponse, Status> {
+        let renewer = self.check_renewer(id, admission).await?;
+        let mut time = self.handle().keep_lease_alive_for(renewer, id).await;
+        if matches!(&time, Err(Rejected::NotApplied(why)) if why == RENEWER_REFUSED) {
+            Box::pin(self.catch_up()).await?;
+            let renewer = self.check_renewer(id, admission).await?;
+            time = self.handle().keep_lease_alive_for(renewer, id).await;
+        }
+        let time = time.map_err(|rejected| self.rejected(rejected))?;
+        let ttl = if time.exists { time.remaining_s } else { 0 };
+        Ok(LeaseKeepAliveResponse { header: Some(self.header_now()?), id, ttl })
+    }
+
+    /// Returns the user of a renewal. It needs the right to write all keys of the lease, or the lease
+    /// would keep them for longer than an administrator wants.
+    async fn check_renewer(
+        &self,
+        id: i64,
+        admission: &Admission,
+    ) -> Result<Option<Caller>, Status> {
+        if self.handle().enforcement() == Enforcement::Off {
+            return Ok(None);
+        }
         let check = |etcd: &Self| {
             etcd.check_user()?;
             etcd.check_lease(&etcd.view()?, Right::Write, id)?;
             Ok(etcd.requester.caller())
         };
-        let path = "/etcdserverpb.Lease/LeaseKeepAlive";
-        let caller = match self.handle().enforcement() {
-            Enforcement::Off => None,
-            _ => self.check_message(path, admission, check).await?,
-        };
-        let time = self.handle().keep_lease_alive_for(caller, id).await;
-        let time = time.map_err(|rejected| self.rejected(rejected))?;
-        let ttl = if time.exists { time.remaining_s } else { 0 };
-        Ok(LeaseKeepAliveResponse { header: Some(self.header_now()?), id, ttl })
+        self.check_message("/etcdserverpb.Lease/LeaseKeepAlive", admission, check).await
     }
 }

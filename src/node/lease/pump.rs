@@ -28,6 +28,11 @@ use crate::{
 /// leadership confirmation.
 const MAX_RUN: usize = 4096;
 
+/// Reason for a renewal that the asked member has permitted, and the leader has not. Peers recognize
+/// the text, so it must not change.
+pub(crate) const RENEWER_REFUSED: &str =
+    "this member cannot check permissions until it has caught up; ask another";
+
 /// Question about a lease.
 #[derive(Debug, Clone)]
 pub(in crate::node) struct LeaseQuery {
@@ -119,9 +124,8 @@ impl LeasePump {
             let view = self.running.view.read().view.clone();
             if view.check_renewal(&renewer, id)?.is_err() {
                 // A member that lags may have ignored valid credentials, so this is no final denial.
-                let why =
-                    "this member cannot check permissions until it has caught up; ask another";
-                let _gone = reply.send(Reply::Rejected(Rejected::NotApplied(why.to_owned())));
+                let rejected = Rejected::NotApplied(RENEWER_REFUSED.to_owned());
+                let _gone = reply.send(Reply::Rejected(rejected));
                 return Ok(None);
             }
         }

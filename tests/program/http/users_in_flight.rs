@@ -143,7 +143,6 @@ async fn a_member_that_lags_renews_no_lease_without_a_user() {
     let follower = Port(cluster.node(follower_id).client_port());
     leader.post("/v3/lease/grant", r#"{"ID":8,"TTL":600}"#).await.is(200);
     follower.post("/-/leases/8/keepalive", "").await.is(200);
-    let mut connection = follower.connect().await;
 
     // The follower has to apply these values before it learns of the users.
     cluster.node_mut(follower_id).pause();
@@ -151,13 +150,25 @@ async fn a_member_that_lags_renews_no_lease_without_a_user() {
         leader.send("PUT", &format!("/{number}"), &[], value).await.is(204);
     }
     enable_users(leader).await;
-    let renewal =
-        "POST /-/leases/8/keepalive HTTP/1.1\r\nHost: localhost\r\nContent-Length: 0\r\n\r\n";
-    connection.write(renewal.as_bytes()).await;
+    let renew = async |path: &str, headers: &str, body: &str| {
+        let request = format!(
+            "POST {path} HTTP/1.1\r\nHost: localhost\r\n{headers}Content-Length: {}\r\n\r\n{body}",
+            body.len()
+        );
+        let mut connection = follower.connect().await;
+        connection.write(request.as_bytes()).await;
+        connection
+    };
+    let root = format!("Authorization: {}\r\n", log_in(leader, ROOT).await);
+    let mut plain = renew("/-/leases/8/keepalive", "", "").await;
+    let mut stranger = renew("/v3/lease/keepalive", "", r#"{"ID":8}"#).await;
+    let mut user = renew("/v3/lease/keepalive", &root, r#"{"ID":8}"#).await;
     cluster.node_mut(follower_id).resume();
-    let answer = connection.answer(false).await;
-    assert!([401, 503].contains(&answer.status), "{}", answer.status);
 
-    let token = log_in(follower, ROOT).await;
-    follower.send("POST", "/-/leases/8/keepalive", &[("Authorization", &token)], b"").await.is(200);
+    let status = plain.answer(false).await.status;
+    assert!([401, 503].contains(&status), "{status}");
+    let refusal = stranger.answer(false).await.json();
+    assert!(refusal["result"].is_null(), "{refusal}");
+    let renewed = user.answer(false).await.json();
+    assert_eq!(renewed["result"]["TTL"], "600", "{renewed}");
 }
