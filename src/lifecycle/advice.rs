@@ -198,9 +198,9 @@ pub(super) fn rival_with_quorum(rival: &Report, own: &Report) -> String {
 /// Names the address that a notice came from, because a copy lists the URLs of its original.
 pub(super) fn notified(rival: &Report, own: &Report, address: &str) -> String {
     format!(
-        "the cluster was {}: a side with another log and a quorum cannot be called from here; one of its \
-         members, or a member in doubt that has found it, calls from {address}; this member acknowledges \
-         nothing meanwhile; {KEEP}; stop all members of the side that is wrong; {CHANGE_SIDES}",
+        "the cluster was {}: a side with another log has a quorum, says a member that calls from \
+         {address}; that member belongs to that side, unless it is in doubt itself; this member \
+         acknowledges nothing meanwhile; {KEEP}; stop all members of the side that is wrong; {CHANGE_SIDES}",
         parting(rival, own)
     )
 }
