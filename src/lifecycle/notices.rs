@@ -49,11 +49,14 @@ impl Lifecycle {
 
     /// Names the rivals with a quorum to the other members of this side, while this one is in doubt.
     pub(super) fn name_rivals(&self, own: &Report, survey: &Survey, effects: &mut Vec<Effect>) {
+        if self.doubt().is_none() || mutant!(NameNoRival) {
+            return;
+        }
         let cluster_id = own.hello.cluster_id;
         let peers = || survey.reports().filter(|(_, peer)| peer.hello.cluster_id == cluster_id);
         let rivals = peers().filter(|(_, it)| it.is_rival_of(own) && survey.has_quorum(it, None));
         let rivals = Vec::from_iter(rivals);
-        if self.doubt().is_none() || rivals.is_empty() || mutant!(NameNoRival) {
+        if rivals.is_empty() {
             return;
         }
         let notice = match rivals.iter().find(|(_, rival)| outranking(rival, own).is_some()) {

@@ -12,7 +12,6 @@ use super::{
     start::driver::Driver,
 };
 use crate::{
-    config::normalize_url,
     lifecycle::{Event, Lifecycle, Lineage, Report},
     machine,
     metrics::Metrics,
@@ -56,8 +55,7 @@ impl PeerService for Service {
         self.lifecycle.notify(Event::Called(cluster_id, url));
     }
 
-    fn notified(&self, mut rival: FoundingHello, address: String) {
-        rival.rival_urls.retain(|url| normalize_url(url).is_ok());
+    fn notified(&self, rival: FoundingHello, address: String) {
         self.lifecycle.notify(Event::Notified(Box::new(Report::new(rival, None)), address));
     }
 

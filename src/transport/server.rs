@@ -44,11 +44,14 @@ use super::{
     snapshot,
 };
 use crate::{
+    config::normalize_url,
     net::{
         identity::{Origin, TlsIdentity},
         throttle::{LOG_INTERVAL, Throttle},
     },
-    proto::{Application, ForwardBatch, ForwardRequest, FoundingRecord, JoinRequest},
+    proto::{
+        Application, ForwardBatch, ForwardRequest, FoundingHello, FoundingRecord, JoinRequest,
+    },
     raftlog::DurableState,
 };
 
@@ -267,7 +270,10 @@ async fn rival(State(server): ServerState, request: Request) -> Result<(), Refus
         Some(Origin(address)) => address.ip().to_canonical().to_string(),
         None => "this machine".to_owned(),
     };
-    server.service.notified(decode(request, MAX_CALL_BYTES).await?, address);
+    let mut notice: FoundingHello = decode(request, MAX_CALL_BYTES).await?;
+    // The next survey calls these URLs and may log them, so a path or a line end must not get that far.
+    notice.rival_urls.retain(|url| normalize_url(url).is_ok());
+    server.service.notified(notice, address);
     Ok(())
 }
 

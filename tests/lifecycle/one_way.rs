@@ -1,5 +1,12 @@
 //! Members of which only one can call the other, because of a firewall or of TLS.
 
+use std::collections::BTreeSet;
+
+use metastore::{
+    lifecycle::{Event, Report, Survey},
+    proto::FoundingHello,
+};
+
 use super::{
     SHAPES,
     actions::Action,
@@ -180,6 +187,25 @@ fn a_grown_cluster_stops_wiped_founders_that_cannot_call_it() {
         assert!(world.data(0).is_some(), "the wiped founders found a second cluster");
         assert_eq!(serving(&world), Vec::from_iter(others), "rule 1");
     }
+}
+
+#[test]
+fn a_notice_adds_only_a_bounded_number_of_urls_of_its_cluster_to_a_survey() {
+    let mut world = grown(empty(SHAPES[0]));
+    let lifecycle = world.lifecycle(0);
+    let own_cluster = lifecycle.hello().cluster_id;
+    let known = lifecycle.to_ask(&Survey::default());
+    let mut added_by = |cluster_id: u64, rival_urls: Vec<String>| {
+        let notice = FoundingHello { cluster_id, rival_urls, ..FoundingHello::default() };
+        let event = Event::Notified(Box::new(Report::new(notice, None)), url(1));
+        lifecycle.handle(event, &mut Vec::new());
+        &lifecycle.to_ask(&Survey::default()) - &known
+    };
+    let rivals = Vec::from_iter((0..100).map(|number| format!("http://rival-{number}:2380")));
+    assert_eq!(added_by(own_cluster + 1, rivals.clone()), BTreeSet::new());
+    let added = added_by(own_cluster, rivals).len();
+    // Peers that have called count towards the same limit.
+    assert!((32 - known.len()..=32).contains(&added), "{added}");
 }
 
 #[test]

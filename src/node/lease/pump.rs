@@ -20,7 +20,7 @@ use crate::{
     lease::{Effect, Event, Fate, Keeper, Question, Reply},
     metrics::Metrics,
     node::handle::{Handle, Running},
-    proto::{Command, Renewer, command::Op},
+    proto::{Command, command::Op},
     replica::{self, Answer},
 };
 
@@ -28,24 +28,11 @@ use crate::{
 /// leadership confirmation.
 const MAX_RUN: usize = 4096;
 
-/// Reason for a renewal that the asked member has permitted, and the leader has not. Peers recognize
-/// the text, so it must not change.
-pub(crate) const RENEWER_REFUSED: &str =
-    "this member cannot check permissions until it has caught up; ask another";
-
-/// Question about a lease.
-#[derive(Debug, Clone)]
-pub(in crate::node) struct LeaseQuery {
-    pub id: i64,
-    pub question: Question,
-    /// Client whose permission to renew the lease is checked.
-    pub renewer: Option<Renewer>,
-}
-
 /// Question to the lease keeper, with the channel for its reply.
 #[derive(Debug)]
 pub(in crate::node) struct KeeperQuery {
-    pub query: LeaseQuery,
+    pub id: i64,
+    pub question: Question,
     pub reply: oneshot::Sender<Reply>,
 }
 
@@ -94,15 +81,16 @@ impl LeasePump {
             let mut events = Vec::new();
             tokio::select! {
                 () = self.feed.changed() => {}
-                Some(asking) = self.questions.recv() => events.extend(self.take_in(asking)?),
+                Some(asking) = self.questions.recv() => events.push(self.take_in(asking)),
                 Some(event) = self.under_way.next() => events.push(event),
             }
             while let Some(Some(event)) = self.under_way.next().now_or_never() {
                 events.push(event);
             }
-            for _ in events.len()..MAX_RUN {
-                let Ok(asking) = self.questions.try_recv() else { break };
-                events.extend(self.take_in(asking)?);
+            while events.len() < MAX_RUN
+                && let Ok(asking) = self.questions.try_recv()
+            {
+                events.push(self.take_in(asking));
             }
             // Taken only now, so that the news includes everything that happened before these
             // events.
@@ -117,21 +105,11 @@ impl LeasePump {
         }
     }
 
-    /// Returns the keeper's event for a question, unless the leader's state does not permit it.
-    fn take_in(&mut self, asking: KeeperQuery) -> Result<Option<Event>, Fatal> {
-        let KeeperQuery { query: LeaseQuery { id, question, renewer }, reply } = asking;
-        if let Some(renewer) = renewer.filter(|_| self.handle.auth_stamp() != 0) {
-            let view = self.running.view.read().view.clone();
-            if view.check_renewal(&renewer, id)?.is_err() {
-                // A member that lags may have ignored valid credentials, so this is no final denial.
-                let rejected = Rejected::NotApplied(RENEWER_REFUSED.to_owned());
-                let _gone = reply.send(Reply::Rejected(rejected));
-                return Ok(None);
-            }
-        }
+    fn take_in(&mut self, asking: KeeperQuery) -> Event {
         self.last_ticket += 1;
+        let KeeperQuery { id, question, reply } = asking;
         self.askers.insert(self.last_ticket, reply);
-        Ok(Some(Event::Ask { ticket: self.last_ticket, id, question }))
+        Event::Ask { ticket: self.last_ticket, id, question }
     }
 
     async fn execute(&mut self, effects: Vec<Effect>) -> Result<(), Fatal> {

@@ -44,6 +44,16 @@ async fn forwarded_requests_are_limited_and_leases_have_a_limit_of_their_own() {
     waiting.shutdown().await;
 }
 
+#[tokio::test]
+async fn a_notice_passes_on_only_valid_urls() {
+    let (_one, two) = pair();
+    let urls = ["", "rival:1", "http://rival:1", "http://rival:1/path", "http://rival:1\nline"];
+    let rival_urls = urls.map(str::to_owned).to_vec();
+    let notice = FoundingHello { rival_urls, ..FoundingHello::default() };
+    client().notify_rival(&two.url, &notice).await.expect("an answer");
+    assert_eq!(*two.service.rival_urls.lock(), ["http://rival:1"]);
+}
+
 async fn forward_to(url: &str, request: ForwardRequest) -> Result<ForwardResponse, ForwardError> {
     forwarder(url).forward(request, TIMING.election).await
 }

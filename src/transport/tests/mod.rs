@@ -115,6 +115,8 @@ struct Service {
     told: Notify,
     /// Every lineage that a stream has presented.
     lineages: Mutex<Vec<String>>,
+    /// Every URL of a rival that a notice has named.
+    rival_urls: Mutex<Vec<String>>,
 }
 
 impl PeerService for Service {
@@ -124,6 +126,10 @@ impl PeerService for Service {
 
     fn hello(&self) -> FoundingHello {
         FoundingHello { member_id: 2, incarnation: incarnation(2), ..FoundingHello::default() }
+    }
+
+    fn notified(&self, notice: FoundingHello, _address: String) {
+        self.rival_urls.lock().extend(notice.rival_urls);
     }
 
     fn admits_lineage(&self, theirs: &str, _is_member: bool, _directory: &Directory) -> bool {
@@ -222,6 +228,7 @@ impl Node {
             dismissed: Mutex::default(),
             told: Notify::new(),
             lineages: Mutex::default(),
+            rival_urls: Mutex::default(),
         });
         let mut node = Self {
             id,
