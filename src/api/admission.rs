@@ -75,16 +75,13 @@ impl Admission {
 
     /// Identifies the sender of a request again if users were turned on or changed while it waited, or
     /// while the gateway read its body.
-    pub(super) async fn refresh(extensions: &mut Extensions, identities: &Identities) {
-        let Some(admission) = extensions.get_mut::<Self>() else { return };
-        if identities.is_stale(&admission.requester)
-            || admission.has_unchecked_credentials(identities)
-        {
-            let client = admission.client().clone();
+    pub(super) async fn refresh(&mut self, identities: &Identities) {
+        if identities.is_stale(&self.requester) || self.has_unchecked_credentials(identities) {
+            let client = self.client().clone();
             // Boxed, so that it does not enlarge the future of every request.
-            let identified = Box::pin(identities.identify(&admission.credentials, &client)).await;
-            admission.failure = identified.as_ref().err().cloned();
-            admission.requester = Requester::new(identified.unwrap_or_default(), client);
+            let identified = Box::pin(identities.identify(&self.credentials, &client)).await;
+            self.failure = identified.as_ref().err().cloned();
+            self.requester = Requester::new(identified.unwrap_or_default(), client);
         }
     }
 }

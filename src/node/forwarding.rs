@@ -9,7 +9,7 @@ use super::{
     Handle,
     corruption::is_served,
     handle::{Phase, Running, not_running},
-    lease::pump::LeaseQuery,
+    lease::requests::LeaseQuery,
     waiters::WaiterGuard,
 };
 use crate::{

@@ -102,7 +102,6 @@ use crate::{
 
 pub use etcd_member::stored_member_id;
 pub use handle::Handle;
-pub(crate) use lease::pump::RENEWER_REFUSED;
 pub use member_dir::MemberDir;
 pub use overview::Overview;
 pub use role::Leadership;

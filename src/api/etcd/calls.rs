@@ -138,7 +138,9 @@ impl Calls {
             return meter.follow(refusal(self.etcd.no_leader()));
         }
         // Comes after the waits, during which this member may have learnt of its users.
-        Admission::refresh(request.extensions_mut(), &self.etcd.shared.identities).await;
+        if let Some(admission) = request.extensions_mut().get_mut::<Admission>() {
+            admission.refresh(&self.etcd.shared.identities).await;
+        }
         let counters = Arc::clone(&meter.counters);
         let response = match method.duration {
             Duration::Brief => self.serve(method, request, counters).await,

@@ -21,9 +21,8 @@ use crate::proto::{
 };
 use crate::{
     api::admission::Admission,
-    error::Rejected,
     machine::{Right, View},
-    node::{Enforcement, RENEWER_REFUSED},
+    node::Enforcement,
     storage::rocks::RocksEngine,
 };
 
@@ -178,20 +177,14 @@ impl Etcd {
         self.ruled(self.requester.check_lease(view, right, lease))
     }
 
-    /// Renews a lease. A member that the leader contradicts catches up and decides again, so that a
-    /// stream with valid credentials goes on, and any other ends with the real reason.
+    /// Renews a lease for the user of a stream.
     async fn renew(
         &self,
         id: i64,
         admission: &Admission,
     ) -> Result<LeaseKeepAliveResponse, Status> {
-        let renewer = self.check_renewer(id, admission).await?;
-        let mut time = self.handle().keep_lease_alive_for(renewer, id).await;
-        if matches!(&time, Err(Rejected::NotApplied(why)) if why == RENEWER_REFUSED) {
-            Box::pin(self.catch_up()).await?;
-            let renewer = self.check_renewer(id, admission).await?;
-            time = self.handle().keep_lease_alive_for(renewer, id).await;
-        }
+        let permit = || self.check_renewer(id, admission);
+        let time = self.handle().keep_lease_alive_for(id, permit).await?;
         let time = time.map_err(|rejected| self.rejected(rejected))?;
         let ttl = if time.exists { time.remaining_s } else { 0 };
         Ok(LeaseKeepAliveResponse { header: Some(self.header_now()?), id, ttl })

@@ -14,8 +14,11 @@ use super::{
     response::bodiless,
 };
 use crate::{
+    api::admission::Admission,
     machine::Right,
-    proto::{GrantLease, LeaseTime, Refused, RevokeLease, command::Op, outcome::Result as Is},
+    proto::{
+        Caller, GrantLease, LeaseTime, Refused, RevokeLease, command::Op, outcome::Result as Is,
+    },
 };
 
 /// Maximum TTL of a lease in seconds, as in etcd.
@@ -174,9 +177,24 @@ pub(super) async fn get(api: &Api, id: i64, head: &Parts) -> Result<Response, Re
 /// POST /-/leases/{id}/keepalive
 pub(super) async fn keep_alive(api: &Api, id: i64, head: &Parts) -> Result<Response, Refusal> {
     options::none(head.uri.query())?;
-    api.check_lease(&api.handle.view()?, Right::Write, id)?;
-    let time = known(id, api.handle.keep_lease_alive_for(api.requester.caller(), id).await?)?;
+    let permit = || check_renewer(api, id, head);
+    let time = known(id, api.handle.keep_lease_alive_for(id, permit).await??)?;
     Ok(json(StatusCode::OK, &time_view(id, &time, None)))
+}
+
+/// Returns the user of a renewal, by the users that this member knows now.
+async fn check_renewer(api: &Api, id: i64, head: &Parts) -> Result<Option<Caller>, Refusal> {
+    let mut admission = Admission::of(&head.extensions).clone();
+    admission.refresh(&api.identities).await;
+    let Admission { requester, failure, .. } = admission;
+    if let Some(why) = failure {
+        return Err(why.into());
+    }
+    let caller = requester.caller();
+    let view = api.handle.view()?;
+    view.auth().get().check_caller(caller.as_ref())?;
+    requester.check_lease(&view, Right::Write, id).map_err(|fatal| api.fail(fatal))??;
+    Ok(caller)
 }
 
 /// DELETE /-/leases/{id}

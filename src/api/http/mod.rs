@@ -46,7 +46,7 @@ use super::{
 };
 use crate::{
     error::{Fatal, Rejected},
-    machine::{Right, View},
+    machine::View,
     metrics::Metrics,
     net::body_guard::holding,
     node::{Enforcement, Handle},
@@ -178,17 +178,6 @@ impl Api {
         range_end: &[u8],
     ) -> Result<ReadGrant, Refusal> {
         Ok(self.requester.may_read(view.auth(), key, range_end)?)
-    }
-
-    /// Checks that the user may access all keys that are attached to a lease.
-    fn check_lease(
-        &self,
-        view: &View<RocksEngine>,
-        right: Right,
-        lease: i64,
-    ) -> Result<(), Refusal> {
-        let checked = self.requester.check_lease(view, right, lease);
-        Ok(checked.map_err(|fatal| self.fail(fatal))??)
     }
 
     /// Runs a slow read on a blocking thread, after waiting for a scan slot.
@@ -345,7 +334,9 @@ pub(super) fn answer(
 ) -> impl Future<Output = Routed> + Send {
     let (mut head, body) = request.into_parts();
     async move {
-        Admission::refresh(&mut head.extensions, &state.identities).await;
+        if let Some(admission) = head.extensions.get_mut::<Admission>() {
+            admission.refresh(&state.identities).await;
+        }
         let api = &Api::for_request(state, &head);
         let is_open = api.requester.client().needs_no_user() && api.requester.name().is_none();
         let (route, answer) = match Target::parse(head.uri.path()) {

@@ -10,7 +10,7 @@ use tokio::{
 
 use super::{
     feed::LeaseFeed,
-    pump::{KeeperQuery, LeasePump, LeaseQuery},
+    pump::{KeeperQuery, LeasePump},
 };
 use crate::{
     error::Rejected,
@@ -23,6 +23,20 @@ use crate::{
     transport::ForwardError,
 };
 
+/// Reason for a renewal that the asked member has permitted, and the leader has not. Peers recognize
+/// the text, so it must not change.
+const RENEWER_REFUSED: &str =
+    "this member cannot check permissions until it has caught up; ask another";
+
+/// Question about a lease.
+#[derive(Debug, Clone)]
+pub(in crate::node) struct LeaseQuery {
+    pub id: i64,
+    pub question: Question,
+    /// Client whose permission to renew the lease is checked.
+    pub renewer: Option<Renewer>,
+}
+
 impl Handle {
     /// Renews a lease, on whichever member leads. Once this returns, no leader change makes the
     /// lease expire before its full TTL, counted from this call.
@@ -34,18 +48,30 @@ impl Handle {
         self.ask_leader(LeaseQuery { id, question: Question::KeepAlive, renewer: None }).await
     }
 
-    /// Renews a lease for a client, if the leader's state permits that. This member's own users and leases
-    /// may be out of date.
+    /// Renews a lease for the client that `permit` identifies and permits by this member's state. That
+    /// state may be out of date, so the leader checks the client too. If it disagrees, this member catches
+    /// up and calls `permit` again: valid credentials then go through, and others get the real reason.
     ///
     /// # Errors
-    /// As [`Handle::keep_lease_alive`], and when the leader finds no user or no permission.
-    pub async fn keep_lease_alive_for(
+    /// The outer error is that of `permit`. The inner one is as for [`Handle::keep_lease_alive`].
+    pub async fn keep_lease_alive_for<E, F: Future<Output = Result<Option<Caller>, E>>>(
         &self,
-        caller: Option<Caller>,
         id: i64,
-    ) -> Result<LeaseTime, Rejected> {
-        let renewer = Some(Renewer { caller });
-        self.ask_leader(LeaseQuery { id, question: Question::KeepAlive, renewer }).await
+        permit: impl Fn() -> F,
+    ) -> Result<Result<LeaseTime, Rejected>, E> {
+        let mut has_caught_up = false;
+        loop {
+            let renewer = Some(Renewer { caller: permit().await? });
+            let query = LeaseQuery { id, question: Question::KeepAlive, renewer };
+            let answer = self.ask_leader(query).await;
+            let is_refused =
+                matches!(&answer, Err(Rejected::NotApplied(why)) if why == RENEWER_REFUSED);
+            // Boxed, so that the wait does not enlarge the future of every renewal.
+            if !is_refused || has_caught_up || Box::pin(self.catch_up()).await.is_err() {
+                return Ok(answer);
+            }
+            has_caught_up = true;
+        }
     }
 
     /// Returns the remaining time of a lease by the leader's clock, in whole seconds. 0 means that
@@ -73,7 +99,7 @@ impl Handle {
             let leader = role.borrow_and_update().leader_id;
             let mut why = "the cluster has no leader".to_owned();
             let answer = if leader == self.shared.id {
-                ask_own(&running, query.clone(), deadline).await
+                self.ask_keeper(&running, &query, deadline).await
             } else if leader != 0 {
                 let mut led = role.clone();
                 let gone = led.wait_for(|role| role.leader_id != leader);
@@ -143,7 +169,7 @@ impl Handle {
         query: LeaseQuery,
         deadline: Instant,
     ) -> Response {
-        match ask_own(running, query, deadline).await {
+        match self.ask_keeper(running, &query, deadline).await {
             Ok(Reply::Lease(time)) => Response::Lease(time),
             Ok(Reply::NotLeader) => Response::NotLeader(running.role.borrow().leader_id),
             Ok(Reply::Rejected(Rejected::Overloaded(why))) => Response::Overloaded(why),
@@ -155,35 +181,45 @@ impl Handle {
             Err(ForwardError::Unknown(why)) => Response::Unknown(why),
         }
     }
-}
 
-/// Asks the lease keeper of this member.
-async fn ask_own(
-    running: &Running,
-    query: LeaseQuery,
-    deadline: Instant,
-) -> Result<Reply, ForwardError> {
-    let (reply, answer) = oneshot::channel();
-    match running.leases.try_send(KeeperQuery { query, reply }) {
-        Ok(()) => {}
-        Err(TrySendError::Full(_)) => {
-            let why = "too many leases are being renewed; try again later".to_owned();
-            return Ok(Reply::Rejected(Rejected::Overloaded(why)));
+    /// Asks the lease keeper of this member, unless this member's state does not permit the renewer.
+    async fn ask_keeper(
+        &self,
+        running: &Running,
+        query: &LeaseQuery,
+        deadline: Instant,
+    ) -> Result<Reply, ForwardError> {
+        let stopping = || "this node is stopping; ask another".to_owned();
+        let LeaseQuery { id, question, .. } = *query;
+        // Checked here and not in the keeper's task, where a wait for the disk would delay all leases.
+        if let Some(renewer) = query.renewer.as_ref().filter(|_| self.auth_stamp() != 0) {
+            let view = running.view.read().view.clone();
+            let checked = self.report(view.check_renewal(renewer, id));
+            if checked.ok_or_else(|| ForwardError::NeverSent(stopping()))?.is_err() {
+                // A member that lags may have ignored valid credentials, so this is no final denial.
+                return Ok(Reply::Rejected(Rejected::NotApplied(RENEWER_REFUSED.to_owned())));
+            }
         }
-        Err(TrySendError::Closed(_)) => {
-            return Err(ForwardError::NeverSent("this node is stopping; ask another".to_owned()));
+        let (reply, answer) = oneshot::channel();
+        match running.leases.try_send(KeeperQuery { id, question, reply }) {
+            Ok(()) => {}
+            Err(TrySendError::Full(_)) => {
+                let why = "too many leases are being renewed; try again later".to_owned();
+                return Ok(Reply::Rejected(Rejected::Overloaded(why)));
+            }
+            Err(TrySendError::Closed(_)) => return Err(ForwardError::NeverSent(stopping())),
         }
-    }
-    match timeout_at(deadline, answer).await {
-        // Checked after the keeper's round, which has applied every earlier handover.
-        Ok(Ok(reply @ Reply::Lease(_))) => {
-            Ok(running.replication.check_renews().map_or_else(Reply::Rejected, |()| reply))
-        }
-        Ok(Ok(reply)) => Ok(reply),
-        Ok(Err(_)) => Err(ForwardError::Unknown("this node is stopping; ask another".to_owned())),
-        Err(_) => {
-            let why = "the leader did not hear from a majority of the members in time";
-            Err(ForwardError::Unknown(why.to_owned()))
+        match timeout_at(deadline, answer).await {
+            // Checked after the keeper's round, which has applied every earlier handover.
+            Ok(Ok(reply @ Reply::Lease(_))) => {
+                Ok(running.replication.check_renews().map_or_else(Reply::Rejected, |()| reply))
+            }
+            Ok(Ok(reply)) => Ok(reply),
+            Ok(Err(_)) => Err(ForwardError::Unknown(stopping())),
+            Err(_) => {
+                let why = "the leader did not hear from a majority of the members in time";
+                Err(ForwardError::Unknown(why.to_owned()))
+            }
         }
     }
 }

@@ -160,13 +160,14 @@ async fn a_member_that_lags_renews_no_lease_without_a_user() {
         connection
     };
     let root = format!("Authorization: {}\r\n", log_in(leader, ROOT).await);
-    let mut plain = renew("/-/leases/8/keepalive", "", "").await;
+    let mut plain_stranger = renew("/-/leases/8/keepalive", "", "").await;
+    let mut plain_user = renew("/-/leases/8/keepalive", &root, "").await;
     let mut stranger = renew("/v3/lease/keepalive", "", r#"{"ID":8}"#).await;
     let mut user = renew("/v3/lease/keepalive", &root, r#"{"ID":8}"#).await;
     cluster.node_mut(follower_id).resume();
 
-    let status = plain.answer(false).await.status;
-    assert!([401, 503].contains(&status), "{status}");
+    plain_stranger.answer(false).await.is(401);
+    plain_user.answer(false).await.is(200);
     let refusal = stranger.answer(false).await.json();
     assert!(refusal["result"].is_null(), "{refusal}");
     let renewed = user.answer(false).await.json();
