@@ -157,7 +157,8 @@ async fn json_of<A: Answer>(response: Response) -> Result<Body, Status> {
     // The body of the gRPC call has ended, but the memory stays reserved until the JSON body has
     // been sent.
     let memory = head.extensions.remove::<AnswerMemory>();
-    Ok(holding(Body::from(write(answer).await?), memory))
+    let message_bytes = answer.encoded_len();
+    Ok(holding(Body::from(write(answer, message_bytes).await?), memory))
 }
 
 /// Answers a call with one request and a stream of responses.
@@ -250,12 +251,16 @@ async fn question<Q: Question>(
     Ok((head, question))
 }
 
-/// Encodes a response as a line of JSON.
-async fn write<A: Answer>(answer: A) -> Result<Vec<u8>, Status> {
-    if answer.encoded_len() < LARGE_BYTES {
-        return line(&answer);
+/// Encodes a value as a line of JSON. `message_bytes` is the size of the response in it. A large one
+/// would keep this thread from all other requests, and one revision of a watch can have any size.
+async fn write(
+    value: impl Serialize + Send + 'static,
+    message_bytes: usize,
+) -> Result<Vec<u8>, Status> {
+    if message_bytes < LARGE_BYTES {
+        return line(&value);
     }
-    let writing = tokio::task::spawn_blocking(move || line(&answer));
+    let writing = tokio::task::spawn_blocking(move || line(&value));
     writing.await.unwrap_or_else(|_| Err(etcd::status::Error::Stopped.into()))
 }
 
@@ -281,12 +286,46 @@ fn lines<A: Answer>(
     stream::unfold(Some(answers), move |answers| async move {
         let mut answers = answers?;
         let failed = |status: &Status| Some((Ok(failure::last(status).into()), None));
-        match deadline.limit(answers.next()).await.unwrap_or_else(|late| Some(Err(late)))? {
-            Ok(result) => match line(&Line { result }) {
-                Ok(line) => Some((Ok(line.into()), Some(answers))),
-                Err(status) => failed(&status),
-            },
+        let next = deadline.limit(answers.next()).await;
+        let result = match next.unwrap_or_else(|late| Some(Err(late)))? {
+            Ok(result) => result,
+            Err(status) => return failed(&status),
+        };
+        let message_bytes = result.encoded_len();
+        match write(Line { result }, message_bytes).await {
+            Ok(line) => Some((Ok(line.into()), Some(answers))),
             Err(status) => failed(&status),
         }
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{pin::pin, sync::mpsc};
+
+    use futures_util::poll;
+    use tokio::{runtime, task::spawn_blocking};
+
+    use super::*;
+    use crate::proto::etcdserverpb::SnapshotResponse;
+
+    #[test]
+    fn only_a_large_response_of_a_stream_waits_for_a_blocking_thread() {
+        let runtime = runtime::Builder::new_current_thread().max_blocking_threads(1).build();
+        runtime.expect("a runtime").block_on(async {
+            let (release, released) = mpsc::channel::<()>();
+            let _only_thread = spawn_blocking(move || released.recv());
+            let answers = [3, 3 * LARGE_BYTES].map(|bytes| SnapshotResponse {
+                blob: vec![0; bytes].into(),
+                ..SnapshotResponse::default()
+            });
+            let mut lines = pin!(lines(stream::iter(answers).map(Ok), Deadline::default()));
+            let Poll::Ready(Some(Ok(small))) = poll!(lines.next()) else { panic!("no line") };
+            assert_eq!(small, "{\"result\":{\"blob\":\"AAAA\"}}\n");
+            assert!(poll!(lines.next()).is_pending());
+            drop(release);
+            let Ok(large) = lines.next().await.expect("a line");
+            assert_eq!(large.len(), small.len() - 4 + 4 * LARGE_BYTES);
+        });
+    }
 }
