@@ -57,6 +57,10 @@ use step::Step;
 /// etcd's database, below `member`. Every version opens it before it reads or creates a log.
 const ETCD_DATABASE: &str = "snap/db";
 
+/// Remedy for a file at [`ETCD_DATABASE`] beside data of metastore. It may be the only back-up.
+const COPIED_DATABASE_REMEDY: &str =
+    "move it away to keep the present data, or restore it with `etcdutl snapshot restore`";
+
 /// Stand-in for etcd's log, below `member`. No file of etcd has this sequence number.
 const WAL_STAND_IN: &str = "wal/ffffffffffffffff-0000000000000000.wal";
 
@@ -217,6 +221,12 @@ impl MemberDir {
                 ),
                 "keep both, because each may have writes that the other lacks; move one elsewhere, \
                  and go on with the other",
+            )
+        } else if self.has_arrived() {
+            // An etcd makes that file only after somebody has deleted the stand-ins.
+            Fatal::new(
+                format!("{theirs} was copied in place of etcd's database, or made by an etcd"),
+                COPIED_DATABASE_REMEDY,
             )
         } else {
             Fatal::new(
@@ -379,7 +389,7 @@ impl MemberDir {
         if let Some(copied) = files.next() {
             return Err(Fatal::new(
                 format!("{} was copied in place of etcd's database", copied.path().display()),
-                "move it away to keep the present data, or restore it with `etcdutl snapshot restore`",
+                COPIED_DATABASE_REMEDY,
             ));
         }
         self.stand_ins().iter().try_for_each(Step::run)

@@ -177,6 +177,9 @@ async fn copies_in_the_directory_are_not_taken_for_the_member() {
     assert!(refusal.contains("holds a member that was started as etcd"), "{refusal}");
     site.tool("cp", "old m0.etcd/member/snap/db").expect("copy a back-up");
     site.refuses(0, &[FORCE], "was copied in place of etcd's database").await;
+    fs::remove_dir_all(site.place.path("m0.etcd/member/snap/db")).expect("delete the stand-in");
+    site.tool("cp", "old m0.etcd/member/snap/db").expect("copy a back-up");
+    site.refuses(0, &[FORCE], "or restore it with `etcdutl snapshot restore`").await;
 }
 
 #[tokio::test]
