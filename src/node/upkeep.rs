@@ -169,9 +169,8 @@ impl Parts {
         let in_flags = Some(self.config.peer_url().to_owned()).filter(|url| !url.is_empty());
         // A member that has just joined has no members yet, and may have no flags any more.
         let joined_as = || self.lifecycle.ask(|lifecycle| lifecycle.contact_url(id));
-        // A removed member that is to come back is no longer among its members.
-        let advertised = self.config.healing.as_ref().and_then(|it| it.peer_urls.first().cloned());
-        let stored = stored.or(in_flags).or_else(joined_as).or(advertised).unwrap_or_default();
+        let stored = stored.or(in_flags).or_else(joined_as).or_else(|| self.unlisted_url());
+        let stored = stored.unwrap_or_default();
         let listed = members.members.iter().map(|m| (m.id, m.peer_url.clone()));
         let peers: BTreeSet<_> = listed.chain(self.stored_reached_urls()).collect();
         let answers = self.ask_all(peers.into_iter()).await;

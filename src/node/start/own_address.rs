@@ -72,6 +72,13 @@ impl Parts {
         self.stored_reached_urls().remove(&self.config.id)
     }
 
+    /// Returns the URL of a member that its own log has removed, and that heals or is forced.
+    pub(in crate::node) fn unlisted_url(&self) -> Option<String> {
+        let healing = self.config.healing.iter().flat_map(|healing| &healing.peer_urls);
+        let advertised = healing.chain(&self.config.addresses.advertised_peer_urls).next().cloned();
+        advertised.or_else(|| read_known_urls(self.data_dir.root()).called_at)
+    }
+
     /// Stores the known URLs of the members, whenever they differ from `stored`.
     async fn store_known_urls(&self, running: &Running, mut stored: KnownUrls) {
         loop {

@@ -375,6 +375,29 @@ async fn a_member_whose_log_ends_with_its_own_removal_can_be_forced() {
     serves(&site, 0, "value").await;
 }
 
+#[tokio::test]
+async fn a_removed_member_that_is_forced_keeps_its_peer_url() {
+    for advertises in [true, false] {
+        let site = Site::new();
+        let [first, second, removed] = found(&site, [0, 1, 2], "value").await;
+        let request = json!({"ID": site.members(0).await[2]["ID"]});
+        let is_removed = async || {
+            let answer = site.call(0, "cluster/member/remove", request.clone()).await;
+            answer["members"].is_array().then_some(())
+        };
+        eventually("a healthy cluster", is_removed).await;
+        site.ends(2, removed, 0, "removed").await;
+        drop((first, second));
+
+        let mut flags = site.flags(2);
+        flags.retain(|flag| advertises || !flag.starts_with("--initial-advertise-peer-urls"));
+        flags.push(FORCE.to_owned());
+        let _forced = site.place.start("log-2", site.place.etcd(&flags));
+        serves(&site, 2, "value").await;
+        assert_eq!(site.members(2).await[0]["peerURLs"], json!([site.peer_url(2)]), "{flags:?}");
+    }
+}
+
 /// The fixture is the first of two founders, with its `member-id` and `lineage`.
 #[tokio::test]
 async fn a_released_directory_of_a_member_opens_with_its_id_and_its_keys() {
