@@ -25,7 +25,7 @@ use tonic::{
 use tonic_prost::ProstCodec;
 
 use super::{
-    Deadline, Gateway, Route, failure, json, large_json,
+    Deadline, Gateway, Route, failure, json, json_line, large_json,
     objects::{Objects, until_unreadable},
     stream_of,
 };
@@ -44,9 +44,6 @@ impl<A: Message + Serialize + Default + 'static> Answer for A {}
 
 /// Future of a response.
 pub(super) type ResponseFuture = Pin<Box<dyn Future<Output = Response> + Send>>;
-
-/// Size in bytes from which a response is encoded as JSON on a blocking thread.
-const LARGE_BYTES: usize = 1 << 20;
 
 /// Header that becomes metadata of the call, and its name there. No call reads other metadata.
 const HAS_LEADER: (&str, &str) = ("grpc-metadata-hasleader", "hasleader");
@@ -158,7 +155,7 @@ async fn json_of<A: Answer>(response: Response) -> Result<Body, Status> {
     // been sent.
     let memory = head.extensions.remove::<AnswerMemory>();
     let message_bytes = answer.encoded_len();
-    Ok(holding(Body::from(write(answer, message_bytes).await?), memory))
+    Ok(holding(Body::from(json_line::encode(answer, message_bytes).await?), memory))
 }
 
 /// Answers a call with one request and a stream of responses.
@@ -251,26 +248,6 @@ async fn question<Q: Question>(
     Ok((head, question))
 }
 
-/// Encodes a value as a line of JSON. `message_bytes` is the size of the response in it. A large one
-/// would keep this thread from all other requests, and one revision of a watch can have any size.
-async fn write(
-    value: impl Serialize + Send + 'static,
-    message_bytes: usize,
-) -> Result<Vec<u8>, Status> {
-    if message_bytes < LARGE_BYTES {
-        return line(&value);
-    }
-    let writing = tokio::task::spawn_blocking(move || line(&value));
-    writing.await.unwrap_or_else(|_| Err(etcd::status::Error::Stopped.into()))
-}
-
-fn line(value: &impl Serialize) -> Result<Vec<u8>, Status> {
-    let mut line = serde_json::to_vec(value)
-        .map_err(|error| Status::internal(format!("cannot encode the response: {error}")))?;
-    line.push(b'\n');
-    Ok(line)
-}
-
 /// Response in a stream.
 #[derive(Serialize)]
 struct Line<A> {
@@ -292,7 +269,7 @@ fn lines<A: Answer>(
             Err(status) => return failed(&status),
         };
         let message_bytes = result.encoded_len();
-        match write(Line { result }, message_bytes).await {
+        match json_line::encode(Line { result }, message_bytes).await {
             Ok(line) => Some((Ok(line.into()), Some(answers))),
             Err(status) => failed(&status),
         }
@@ -306,7 +283,7 @@ mod tests {
     use futures_util::poll;
     use tokio::{runtime, task::spawn_blocking};
 
-    use super::*;
+    use super::{json_line::LARGE_BYTES, *};
     use crate::proto::etcdserverpb::SnapshotResponse;
 
     #[test]

@@ -7,6 +7,7 @@
 mod call;
 mod deadline;
 mod failure;
+mod json_line;
 mod large_json;
 mod objects;
 mod routes;
