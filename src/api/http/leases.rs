@@ -14,7 +14,7 @@ use super::{
     response::bodiless,
 };
 use crate::{
-    api::admission::Admission,
+    api::{admission::Admission, auth::Unidentified},
     machine::Right,
     proto::{
         Caller, GrantLease, LeaseTime, Refused, RevokeLease, command::Op, outcome::Result as Is,
@@ -187,7 +187,8 @@ async fn check_renewer(api: &Api, id: i64, head: &Parts) -> Result<Option<Caller
     let mut admission = Admission::of(&head.extensions).clone();
     admission.refresh(&api.identities).await;
     let Admission { requester, failure, .. } = admission;
-    if let Some(why) = failure {
+    let outdated = api.identities.is_outdated(&requester).then_some(Unidentified::InvalidToken);
+    if let Some(why) = failure.or(outdated) {
         return Err(why.into());
     }
     let caller = requester.caller();

@@ -36,12 +36,18 @@ async fn a_read_fails_only_for_a_change_that_ends_its_login() {
     read_across(port, "/v3/auth/user/changepw", ROOT).await.refused(503, "permissions_changed");
 }
 
-/// Starts a server whose users get signed tokens.
-async fn with_signed_tokens() -> Server {
-    let mut server = Server::new();
+/// Returns a file with a key, and the value of `--auth-token` that signs with it.
+fn signing_key() -> (tempfile::NamedTempFile, String) {
     let key = tempfile::NamedTempFile::new().expect("a file");
     std::fs::write(&key, "the secret of all members").expect("a key");
     let option = format!("jwt,sign-method=HS256,priv-key={}", key.path().display());
+    (key, option)
+}
+
+/// Starts a server whose users get signed tokens.
+async fn with_signed_tokens() -> Server {
+    let mut server = Server::new();
+    let (_key, option) = signing_key();
     server.node.set("--auth-token", option);
     server.node.set("--max-request-bytes", "2000000");
     server.node.start().await;
@@ -172,4 +178,35 @@ async fn a_member_that_lags_renews_no_lease_without_a_user() {
     assert!(refusal["result"].is_null(), "{refusal}");
     let renewed = user.answer(false).await.json();
     assert_eq!(renewed["result"]["TTL"], "600", "{renewed}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_lags_advises_no_retry_of_a_renewal_with_a_revoked_signed_token() {
+    let (_key, option) = signing_key();
+    let flags = [("--bcrypt-cost", "4"), ("--auth-token", option.as_str())];
+    let mut cluster = Cluster::start_with(3, &flags).await;
+    let leader_id = cluster.leader().await;
+    let follower_id = leader_id % 3 + 1;
+    let leader = Port(cluster.node(leader_id).client_port());
+    let follower = Port(cluster.node(follower_id).client_port());
+    leader.post("/v3/lease/grant", r#"{"ID":8,"TTL":600}"#).await.is(200);
+    leader.post("/v3/kv/put", r#"{"key":"YQ==","lease":8}"#).await.is(200);
+    enable_users(leader).await;
+    let token = log_in(follower, ROOT).await;
+    let root = [("Authorization", token.as_str())];
+
+    // The follower has to apply these values before it learns of the new password.
+    cluster.node_mut(follower_id).pause();
+    for (number, value) in incompressible(8 << 20).chunks(1 << 20).enumerate() {
+        leader.send("PUT", &format!("/{number}"), &root, value).await.is(204);
+    }
+    leader.send("POST", "/v3/auth/user/changepw", &root, ROOT.as_bytes()).await.is(200);
+    let request = format!(
+        "POST /-/leases/8/keepalive HTTP/1.1\r\nHost: localhost\r\nAuthorization: {token}\r\n\
+         Content-Length: 0\r\n\r\n"
+    );
+    let mut connection = follower.connect().await;
+    connection.write(request.as_bytes()).await;
+    cluster.node_mut(follower_id).resume();
+    connection.answer(false).await.is(401);
 }
