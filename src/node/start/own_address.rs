@@ -72,11 +72,13 @@ impl Parts {
         self.stored_reached_urls().remove(&self.config.id)
     }
 
-    /// Returns the URL of a member that its own log has removed, and that heals or is forced.
+    /// Returns the URL of a member that its own log has removed, and that heals or is forced. The flag
+    /// comes last, because a move need not change it.
     pub(in crate::node) fn unlisted_url(&self) -> Option<String> {
-        let healing = self.config.healing.iter().flat_map(|healing| &healing.peer_urls);
-        let advertised = healing.chain(&self.config.addresses.advertised_peer_urls).next().cloned();
-        advertised.or_else(|| read_known_urls(self.data_dir.root()).called_at)
+        let applied_for = self.config.healing.as_ref().and_then(|it| it.peer_urls.first().cloned());
+        let called_at = || read_known_urls(self.data_dir.root()).called_at;
+        let in_flag = || self.config.addresses.advertised_peer_urls.first().cloned();
+        applied_for.or_else(called_at).or_else(in_flag)
     }
 
     /// Stores the known URLs of the members, whenever they differ from `stored`.

@@ -377,7 +377,7 @@ async fn a_member_whose_log_ends_with_its_own_removal_can_be_forced() {
 
 #[tokio::test]
 async fn a_removed_member_that_is_forced_keeps_its_peer_url() {
-    for advertises in [true, false] {
+    for remembers_url in [true, false] {
         let site = Site::new();
         let [first, second, removed] = found(&site, [0, 1, 2], "value").await;
         let request = json!({"ID": site.members(0).await[2]["ID"]});
@@ -389,12 +389,16 @@ async fn a_removed_member_that_is_forced_keeps_its_peer_url() {
         site.ends(2, removed, 0, "removed").await;
         drop((first, second));
 
-        let mut flags = site.flags(2);
-        flags.retain(|flag| advertises || !flag.starts_with("--initial-advertise-peer-urls"));
-        flags.push(FORCE.to_owned());
-        let _forced = site.place.start("log-2", site.place.etcd(&flags));
+        // The flag may be outdated, so it counts only if the member remembers no URL.
+        let in_flag = site.peer_url(if remembers_url { 3 } else { 2 });
+        if !remembers_url {
+            let file = site.place.path("m2.etcd/member/metastore/reached-urls");
+            fs::remove_file(file).expect("forget the URLs");
+        }
+        let flag = format!("--initial-advertise-peer-urls={in_flag}");
+        let _forced = site.serve(2, &[FORCE, &flag]).await;
         serves(&site, 2, "value").await;
-        assert_eq!(site.members(2).await[0]["peerURLs"], json!([site.peer_url(2)]), "{flags:?}");
+        assert_eq!(site.members(2).await[0]["peerURLs"], json!([site.peer_url(2)]), "{flag}");
     }
 }
 
