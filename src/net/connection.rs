@@ -411,12 +411,16 @@ impl<H: Held> Answer<H> {
     /// Returns the next piece of `data`. The piece keeps the guard and resources until it is sent.
     fn piece(&mut self, mut data: Bytes) -> Bytes {
         let Some(held) = &self.held else { return data };
-        if data.len() > PIECE_BYTES {
+        let has_deadline = !held.1.may_rest();
+        let is_http2 = self.number != 0;
+        // h2 refuses 2 GiB at once (`Prioritize::send_data`). Over HTTP/1 each piece is a chunk, and
+        // etcd3gw parses each chunk of a watch as a message.
+        if (has_deadline || is_http2) && data.len() > PIECE_BYTES {
             self.rest = data.split_off(PIECE_BYTES);
         }
         let UnderWay(connection) = &held.0;
-        let delivery = (!held.1.may_rest()).then(|| connection.deliver(data.len(), self.number));
-        let is_awaited = self.number != 0 && delivery.is_some() && data.len() >= AWAITED_BYTES;
+        let delivery = has_deadline.then(|| connection.deliver(data.len(), self.number));
+        let is_awaited = is_http2 && has_deadline && data.len() >= AWAITED_BYTES;
         let (gone, taken) = is_awaited.then(oneshot::channel).unzip();
         self.taken = taken.or(self.taken.take());
         Bytes::from_owner(GuardedChunk { data, _held: (delivery, Arc::clone(held), gone) })

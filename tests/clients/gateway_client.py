@@ -50,6 +50,12 @@ def watches(client, other):
     first = int(seen[0]["kv"]["mod_revision"])
     again = client.watch_once(PREFIX + "watch/0", timeout=30, start_revision=first)
     step("a watch from the past", again["kv"] == seen[0]["kv"])
+    # The client parses each chunk of HTTP as JSON, so even a large response must be one chunk.
+    large = b"v" * 1_400_000
+    other.put(PREFIX + "large", large)
+    written = int(other.get(PREFIX + "large", metadata=True)[0][1]["mod_revision"])
+    event = client.watch_once(PREFIX + "large", timeout=30, start_revision=written)
+    step("a large value in a watch", event["kv"]["value"] == large)
 
 
 def main(endpoints):
