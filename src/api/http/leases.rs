@@ -8,13 +8,14 @@ use axum::{
 use serde::{Deserialize, Deserializer, Serialize, de::Error as _};
 
 use super::{
-    Api, options,
+    Api, check_needs, options,
     pair::Key,
     refusal::{Refusal, from_json, json},
     response::bodiless,
+    target::Needs,
 };
 use crate::{
-    api::{admission::Admission, auth::Unidentified},
+    api::admission::Admission,
     machine::Right,
     proto::{
         Caller, GrantLease, LeaseTime, Refused, RevokeLease, command::Op, outcome::Result as Is,
@@ -186,16 +187,11 @@ pub(super) async fn keep_alive(api: &Api, id: i64, head: &Parts) -> Result<Respo
 async fn check_renewer(api: &Api, id: i64, head: &Parts) -> Result<Option<Caller>, Refusal> {
     let mut admission = Admission::of(&head.extensions).clone();
     admission.refresh(&api.identities).await;
-    let Admission { requester, failure, .. } = admission;
-    let outdated = api.identities.is_outdated(&requester).then_some(Unidentified::InvalidToken);
-    if let Some(why) = failure.or(outdated) {
-        return Err(why.into());
-    }
-    let caller = requester.caller();
     let view = api.handle.view()?;
-    view.auth().get().check_caller(caller.as_ref())?;
+    check_needs(api, Needs::User, &admission)?;
+    let requester = admission.requester;
     requester.check_lease(&view, Right::Write, id).map_err(|fatal| api.fail(fatal))??;
-    Ok(caller)
+    Ok(requester.caller())
 }
 
 /// DELETE /-/leases/{id}

@@ -364,19 +364,10 @@ async fn permitted(
 ) -> Result<Response, Refusal> {
     let needs = needs(api, &target, &head.method);
     let route = target.route();
-    let Admission { requester, credentials, failure, .. } = Admission::of(&head.extensions);
+    let admission = Admission::of(&head.extensions);
+    let Admission { requester, credentials, .. } = admission;
     let answer = async {
-        if let Some(why) = failure.as_ref().filter(|_| needs != Needs::Nothing) {
-            return Err(why.clone().into());
-        }
-        if api.identities.is_outdated(requester) {
-            return Err(Unidentified::InvalidToken.into());
-        }
-        match needs {
-            Needs::Admin => api.handle.auth().check_admin(requester.caller().as_ref())?,
-            Needs::User => api.handle.auth().check_caller(requester.caller().as_ref())?,
-            Needs::Nothing | Needs::Optional => {}
-        }
+        check_needs(api, needs, admission)?;
         dispatch(api, target, head, body).await
     };
     answer.await.map_err(|refusal: Refusal| {
@@ -387,6 +378,23 @@ async fn permitted(
         }
         refusal
     })
+}
+
+/// Checks that the sender of a request is what a target needs.
+fn check_needs(api: &Api, needs: Needs, admission: &Admission) -> Result<(), Refusal> {
+    let Admission { requester, failure, .. } = admission;
+    if let Some(why) = failure.as_ref().filter(|_| needs != Needs::Nothing) {
+        return Err(why.clone().into());
+    }
+    if api.identities.is_outdated(requester) {
+        return Err(Unidentified::InvalidToken.into());
+    }
+    match needs {
+        Needs::Admin => api.handle.auth().check_admin(requester.caller().as_ref())?,
+        Needs::User => api.handle.auth().check_caller(requester.caller().as_ref())?,
+        Needs::Nothing | Needs::Optional => {}
+    }
+    Ok(())
 }
 
 /// Answers one request on the port for monitoring, which has probes and metrics only.
