@@ -6,7 +6,7 @@ use super::{
     Server,
     process::Cluster,
     users::{ROOT, enable_users, log_in},
-    wire::{Answer, Port},
+    wire::{Answer, Connection, Port},
 };
 use crate::disk_full::incompressible;
 
@@ -104,13 +104,46 @@ async fn a_token_reads_at_another_member_right_after_a_change_of_roles() {
     }
 }
 
+/// The leader of three members, and one of its followers.
+struct Roles {
+    leader: Port,
+    follower: Port,
+    follower_id: u64,
+}
+
+impl Roles {
+    async fn of(cluster: &Cluster) -> Self {
+        let leader_id = cluster.leader().await;
+        let follower_id = leader_id % 3 + 1;
+        let port = |id| Port(cluster.node(id).client_port());
+        Self { leader: port(leader_id), follower: port(follower_id), follower_id }
+    }
+}
+
+/// Writes values that a paused follower has to apply before it learns of any later change.
+async fn write_backlog(leader: Port, headers: &[(&str, &str)]) {
+    for (number, value) in incompressible(8 << 20).chunks(1 << 20).enumerate() {
+        leader.send("PUT", &format!("/{number}"), headers, value).await.is(204);
+    }
+}
+
+/// Sends a POST without waiting for its answer, so that the member may be paused.
+async fn begin_post(port: Port, path: &str, token: Option<&str>, body: &str) -> Connection {
+    let authorization =
+        token.map(|token| format!("Authorization: {token}\r\n")).unwrap_or_default();
+    let length = body.len();
+    let request = format!(
+        "POST {path} HTTP/1.1\r\nHost: localhost\r\n{authorization}Content-Length: {length}\r\n\r\n{body}"
+    );
+    let mut connection = port.connect().await;
+    connection.write(request.as_bytes()).await;
+    connection
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_revoked_token_administers_nothing_at_a_member_that_lags() {
     let mut cluster = Cluster::start_with(3, &[("--bcrypt-cost", "4")]).await;
-    let leader_id = cluster.leader().await;
-    let follower_id = leader_id % 3 + 1;
-    let [leader, follower] =
-        [leader_id, follower_id].map(|id| Port(cluster.node(id).client_port()));
+    let Roles { leader, follower, follower_id } = Roles::of(&cluster).await;
     enable_users(leader).await;
     // The calls race with the follower's log, so one round may show nothing.
     for round in 0..5 {
@@ -124,14 +157,7 @@ async fn a_revoked_token_administers_nothing_at_a_member_that_lags() {
         for method in
             ["auth/role/add", "maintenance/snapshot", "cluster/member/list", "maintenance/alarm"]
         {
-            let request = format!(
-                "POST /v3/{method} HTTP/1.1\r\nHost: localhost\r\nAuthorization: {token}\r\n\
-                 Content-Length: {}\r\n\r\n{body}",
-                body.len()
-            );
-            let mut connection = follower.connect().await;
-            connection.write(request.as_bytes()).await;
-            calls.push(connection);
+            calls.push(begin_post(follower, &format!("/v3/{method}"), Some(&token), &body).await);
         }
         cluster.node_mut(follower_id).resume();
         for mut connection in calls {
@@ -143,33 +169,19 @@ async fn a_revoked_token_administers_nothing_at_a_member_that_lags() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_lags_renews_no_lease_without_a_user() {
     let mut cluster = Cluster::start_with(3, &[("--bcrypt-cost", "4")]).await;
-    let leader_id = cluster.leader().await;
-    let follower_id = leader_id % 3 + 1;
-    let leader = Port(cluster.node(leader_id).client_port());
-    let follower = Port(cluster.node(follower_id).client_port());
+    let Roles { leader, follower, follower_id } = Roles::of(&cluster).await;
     leader.post("/v3/lease/grant", r#"{"ID":8,"TTL":600}"#).await.is(200);
     follower.post("/-/leases/8/keepalive", "").await.is(200);
 
-    // The follower has to apply these values before it learns of the users.
     cluster.node_mut(follower_id).pause();
-    for (number, value) in incompressible(8 << 20).chunks(1 << 20).enumerate() {
-        leader.send("PUT", &format!("/{number}"), &[], value).await.is(204);
-    }
+    write_backlog(leader, &[]).await;
     enable_users(leader).await;
-    let renew = async |path: &str, headers: &str, body: &str| {
-        let request = format!(
-            "POST {path} HTTP/1.1\r\nHost: localhost\r\n{headers}Content-Length: {}\r\n\r\n{body}",
-            body.len()
-        );
-        let mut connection = follower.connect().await;
-        connection.write(request.as_bytes()).await;
-        connection
-    };
-    let root = format!("Authorization: {}\r\n", log_in(leader, ROOT).await);
-    let mut plain_stranger = renew("/-/leases/8/keepalive", "", "").await;
-    let mut plain_user = renew("/-/leases/8/keepalive", &root, "").await;
-    let mut stranger = renew("/v3/lease/keepalive", "", r#"{"ID":8}"#).await;
-    let mut user = renew("/v3/lease/keepalive", &root, r#"{"ID":8}"#).await;
+    let token = log_in(leader, ROOT).await;
+    let root = Some(token.as_str());
+    let mut plain_stranger = begin_post(follower, "/-/leases/8/keepalive", None, "").await;
+    let mut plain_user = begin_post(follower, "/-/leases/8/keepalive", root, "").await;
+    let mut stranger = begin_post(follower, "/v3/lease/keepalive", None, r#"{"ID":8}"#).await;
+    let mut user = begin_post(follower, "/v3/lease/keepalive", root, r#"{"ID":8}"#).await;
     cluster.node_mut(follower_id).resume();
 
     plain_stranger.answer(false).await.is(401);
@@ -185,28 +197,17 @@ async fn a_member_that_lags_advises_no_retry_of_a_renewal_with_a_revoked_signed_
     let (_key, option) = signing_key();
     let flags = [("--bcrypt-cost", "4"), ("--auth-token", option.as_str())];
     let mut cluster = Cluster::start_with(3, &flags).await;
-    let leader_id = cluster.leader().await;
-    let follower_id = leader_id % 3 + 1;
-    let leader = Port(cluster.node(leader_id).client_port());
-    let follower = Port(cluster.node(follower_id).client_port());
+    let Roles { leader, follower, follower_id } = Roles::of(&cluster).await;
     leader.post("/v3/lease/grant", r#"{"ID":8,"TTL":600}"#).await.is(200);
     leader.post("/v3/kv/put", r#"{"key":"YQ==","lease":8}"#).await.is(200);
     enable_users(leader).await;
     let token = log_in(follower, ROOT).await;
     let root = [("Authorization", token.as_str())];
 
-    // The follower has to apply these values before it learns of the new password.
     cluster.node_mut(follower_id).pause();
-    for (number, value) in incompressible(8 << 20).chunks(1 << 20).enumerate() {
-        leader.send("PUT", &format!("/{number}"), &root, value).await.is(204);
-    }
+    write_backlog(leader, &root).await;
     leader.send("POST", "/v3/auth/user/changepw", &root, ROOT.as_bytes()).await.is(200);
-    let request = format!(
-        "POST /-/leases/8/keepalive HTTP/1.1\r\nHost: localhost\r\nAuthorization: {token}\r\n\
-         Content-Length: 0\r\n\r\n"
-    );
-    let mut connection = follower.connect().await;
-    connection.write(request.as_bytes()).await;
+    let mut connection = begin_post(follower, "/-/leases/8/keepalive", Some(&token), "").await;
     cluster.node_mut(follower_id).resume();
     connection.answer(false).await.is(401);
 }
