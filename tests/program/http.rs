@@ -9,6 +9,7 @@ mod conditions;
 mod connections;
 mod folders;
 mod gateway;
+mod gateway_memory;
 mod keys;
 mod leases;
 mod listing;

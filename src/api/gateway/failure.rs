@@ -31,6 +31,11 @@ struct LastError<'a> {
     http_status: &'a str,
 }
 
+/// Returns the error for a gRPC response of this process that cannot be decoded.
+pub(super) fn malformed() -> Status {
+    Status::internal("the response is malformed")
+}
+
 /// Returns the response for a failed call.
 pub(super) fn whole(status: &Status) -> Response {
     answer(http_status(status.code()), status.code(), status.message())

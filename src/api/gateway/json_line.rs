@@ -12,23 +12,23 @@ use tonic::Status;
 use crate::api::etcd::status::Error;
 
 /// Size in bytes from which a response is encoded on a blocking thread.
-pub(super) const LARGE_BYTES: usize = 1 << 20;
+pub(super) const LARGE_BYTES: usize = 64 << 10;
 
-/// Encodes a value as a line. `message_bytes` is the size of the response in it. A large one would keep
-/// this thread from all other requests, and one revision of a watch can have any size.
+/// Encodes the result of `decode` as a line. `message_bytes` is the size of the response in it. A large
+/// one would keep this thread from all other requests, and one revision of a watch can have any size.
 ///
 /// Dropping the future ends the work, or a client that keeps reconnecting would pile up threads and
 /// memory. A [slot](crate::api::reads::ReadSlot::run) cannot bound them, because a response body awaits this.
-pub(super) async fn encode(
-    value: impl Serialize + Send + 'static,
+pub(super) async fn encode<T: Serialize>(
+    decode: impl FnOnce() -> Result<T, Status> + Send + 'static,
     message_bytes: usize,
 ) -> Result<Vec<u8>, Status> {
     if message_bytes < LARGE_BYTES {
-        return write_line(Vec::new(), &value);
+        return write_line(Vec::new(), &decode()?);
     }
     let caller = Arc::new(());
     let buffer = AwaitedBuffer { bytes: Vec::new(), caller: Arc::downgrade(&caller) };
-    let written = spawn_blocking(move || write_line(buffer, &value)).await;
+    let written = spawn_blocking(move || write_line(buffer, &decode()?)).await;
     Ok(written.map_err(|_| Error::Stopped)??.bytes)
 }
 
@@ -91,7 +91,7 @@ mod tests {
     async fn an_abandoned_encoding_ends_halfway() {
         let (written, mut elements) = unbounded_channel();
         let (go_on, may_go_on) = mpsc::channel();
-        let mut encoding = Box::pin(encode(PausingList { written, may_go_on }, LARGE_BYTES));
+        let mut encoding = Box::pin(encode(|| Ok(PausingList { written, may_go_on }), LARGE_BYTES));
         assert!(poll!(&mut encoding).is_pending());
         assert_eq!(elements.recv().await, Some(1));
         drop(encoding);

@@ -6,12 +6,11 @@ use std::mem;
 use axum::body::Body;
 use bytes::{Buf as _, Bytes, BytesMut};
 use futures_util::stream;
-use http_body_util::BodyExt as _;
 use prost::encoding::{WireType, decode_key, decode_varint};
 use tokio::task::spawn_blocking;
-use tonic::{Code, Status};
+use tonic::Status;
 
-use super::call::Answer;
+use super::{call::Answer, failure::malformed, messages::next_piece};
 use crate::{
     api::etcd::{HEAD_BYTES, LargeAnswer, status::Error},
     machine::response_field::{KVS, RESPONSE_RANGE, RESPONSE_TXN, RESPONSES},
@@ -26,25 +25,17 @@ pub(super) fn convert(kind: LargeAnswer, body: Body) -> Body {
     let start = Some((body, Converter::new(kind)));
     Body::from_stream(stream::try_unfold(start, |state| async move {
         let Some((mut body, mut converter)) = state else { return Ok(None) };
-        let frame = body.frame().await.ok_or_else(malformed)?;
-        match frame.map_err(|error| Status::from_error(error.into()))?.into_data() {
-            Ok(piece) => {
+        match next_piece(&mut body).await? {
+            Some(piece) => {
                 // A piece takes long enough to delay the other requests of this thread.
                 let converting = spawn_blocking(move || (converter.convert(&piece), converter));
                 let (json, converter) = converting.await.map_err(|_| Error::Stopped)?;
                 Ok(Some((json?, Some((body, converter)))))
             }
-            Err(end) => match end.trailers_ref().and_then(Status::from_header_map) {
-                Some(status) if status.code() != Code::Ok => Err(status),
-                _ if converter.is_complete() => Ok(Some((Bytes::from_static(b"\n"), None))),
-                _ => Err(malformed()),
-            },
+            None if converter.is_complete() => Ok(Some((Bytes::from_static(b"\n"), None))),
+            None => Err(malformed()),
         }
     }))
-}
-
-fn malformed() -> Status {
-    Status::internal("the response is malformed")
 }
 
 /// Type of a message that may be large.

@@ -9,8 +9,10 @@ mod deadline;
 mod failure;
 mod json_line;
 mod large_json;
+mod messages;
 mod objects;
 mod routes;
+mod shared_lines;
 mod websocket;
 
 use std::time::Duration;
@@ -25,7 +27,7 @@ use axum::{
 pub(super) use super::gateway::routes::Route;
 use tonic::Status;
 
-use self::deadline::Deadline;
+use self::{deadline::Deadline, shared_lines::SharedLines};
 use super::{
     ACCEL_BUFFERING, Limits, Routed, UNBUFFERED, admission::Subject, auth::Credentials, etcd,
     http::BodyReader,
@@ -67,6 +69,7 @@ pub(super) fn credentials(request: &Request) -> (Credentials, Subject) {
 pub(super) struct Gateway {
     calls: etcd::Calls,
     bodies: BodyReader,
+    lines: SharedLines,
     /// Maximum size of a body, in bytes.
     max_body_bytes: u64,
     /// Timeout for the first JSON object of a stream.
@@ -80,6 +83,7 @@ impl Gateway {
         Self {
             calls,
             bodies: BodyReader::new(limits.body_idle_timeout),
+            lines: SharedLines::default(),
             max_body_bytes: encoded.saturating_add(OVERHEAD_BYTES),
             body_idle_timeout: limits.body_idle_timeout,
         }

@@ -1,6 +1,6 @@
 //! Large deletions: their memory, their size, and the service of other clients meanwhile.
 
-use std::{fs, time::Duration};
+use std::time::Duration;
 
 use etcd_client::{Client, Txn, TxnOp, WatchOptions};
 use reqwest::Method;
@@ -31,19 +31,6 @@ async fn fill(node: &Node, keys: usize) {
     }
 }
 
-/// Returns the peak memory of the node's process since its start or the last [`forget_peak`].
-fn peak_kib(node: &Node) -> u64 {
-    let status = fs::read_to_string(format!("/proc/{}/status", node.process_id()));
-    let status = status.expect("the process runs");
-    let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
-    let peak = peak.and_then(|peak| peak.trim().strip_suffix(" kB")).expect("a peak in KiB");
-    peak.parse().expect("a number")
-}
-
-fn forget_peak(node: &Node) {
-    fs::write(format!("/proc/{}/clear_refs", node.process_id()), "5").expect("a new peak");
-}
-
 /// Returns whether a key exists in this member's own state.
 async fn exists(node: &Node, number: usize) -> bool {
     let path = format!("/{}?consistency=stale", key(number));
@@ -62,7 +49,7 @@ async fn million_key_deletion_is_atomic_and_needs_little_memory() {
     fill(&node, KEYS).await;
     let revision = node.http().status("revision").await;
 
-    forget_peak(&node);
+    node.forget_peak_memory();
     let deletion = node.http().request(Method::DELETE, "/deleted/?prefix", "");
     let mut looks = 0;
     let look = async {
@@ -77,14 +64,14 @@ async fn million_key_deletion_is_atomic_and_needs_little_memory() {
     assert_eq!(deleted.expect("an answer").status, 200);
     assert!(looks > 1, "nobody read meanwhile");
     assert_eq!(node.http().status("revision").await, revision + 1);
-    let peak = peak_kib(&node);
+    let peak = node.peak_memory_kib();
     assert!(peak < MAX_RESIDENT_KIB, "the deletion took the member to {peak} KiB");
 
     // The log still contains the deletion, so that the restart applies it again.
     node.kill();
     node.start().await;
     assert!(!exists(&node, KEYS / 2).await);
-    let peak = peak_kib(&node);
+    let peak = node.peak_memory_kib();
     assert!(peak < MAX_RESIDENT_KIB, "the start took the member to {peak} KiB");
 }
 

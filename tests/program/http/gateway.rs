@@ -10,7 +10,11 @@ use tokio_tungstenite::{
     tungstenite::{Error, Message, client::IntoClientRequest as _},
 };
 
-use crate::http::{Server, process::eventually, wire::Port};
+use crate::http::{
+    Server,
+    process::eventually,
+    wire::{Connection, Port},
+};
 
 /// Deadline that turns a hang into a failure.
 const DEADLINE: Duration = Duration::from_secs(20);
@@ -168,7 +172,7 @@ async fn watch_through_json_continues_after_the_request_ends() {
     connection.write(body.as_bytes()).await;
     let head = connection.streamed().await.is(200);
     assert_eq!(head.header("x-accel-buffering"), Some("no"));
-    let next = async |connection: &mut crate::http::wire::Connection| -> Value {
+    let next = async |connection: &mut Connection| -> Value {
         let chunk = connection.chunk().await.expect("the watch goes on");
         serde_json::from_slice(&chunk).expect("a line of JSON")
     };
@@ -183,14 +187,9 @@ async fn watch_through_json_continues_after_the_request_ends() {
     failure(port, "/v3/watch", "", 400, 3).await;
 }
 
-/// An empty line would end the watches of etcd's clients. Earlier versions sent one after 30
-/// seconds.
-#[tokio::test]
-async fn idle_watch_through_json_sends_no_keepalive_lines() {
-    let server = Server::start().await;
-    let port = server.port();
+/// Returns the connection of a watch over HTTP, once that is created.
+pub async fn begin_watch(port: Port, body: &str) -> Connection {
     let mut connection = port.connect().await;
-    let body = r#"{"create_request":{"key":"Zm9v"}}"#;
     let length = body.len();
     let request = format!(
         "POST /v3/watch HTTP/1.1\r\nHost: localhost\r\nContent-Length: {length}\r\n\r\n{body}"
@@ -199,6 +198,16 @@ async fn idle_watch_through_json_sends_no_keepalive_lines() {
     connection.streamed().await.is(200);
     let created = connection.chunk().await.expect("the watch goes on");
     assert!(created.starts_with(b"{\"result\":"), "{created:?}");
+    connection
+}
+
+/// An empty line would end the watches of etcd's clients. Earlier versions sent one after 30
+/// seconds.
+#[tokio::test]
+async fn idle_watch_through_json_sends_no_keepalive_lines() {
+    let server = Server::start().await;
+    let port = server.port();
+    let mut connection = begin_watch(port, r#"{"create_request":{"key":"Zm9v"}}"#).await;
     let silence = connection.silent_for(Duration::from_secs(31)).await;
     assert!(silence, "something came that is no event");
     port.put("/foo", "bar").await.is(204);

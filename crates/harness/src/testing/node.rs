@@ -1,6 +1,7 @@
 //! Test node: one process of the built binary.
 
 use std::{
+    fs,
     path::{Path, PathBuf},
     process::Command,
     time::Duration,
@@ -190,6 +191,26 @@ impl Node {
     /// When the node is down.
     pub fn process_id(&self) -> u32 {
         self.member.pid().unwrap_or_else(|| panic!("node {} is down", self.id))
+    }
+
+    /// Returns the peak of the resident memory in KiB, since the start or [`Node::forget_peak_memory`].
+    ///
+    /// # Panics
+    /// When the node is down.
+    pub fn peak_memory_kib(&self) -> u64 {
+        let status = fs::read_to_string(format!("/proc/{}/status", self.process_id()));
+        let status = status.expect("the process runs");
+        let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
+        let peak = peak.and_then(|peak| peak.trim().strip_suffix(" kB")).expect("a peak in KiB");
+        peak.parse().expect("a number")
+    }
+
+    /// Sets the peak of the resident memory to its current size.
+    ///
+    /// # Panics
+    /// When the node is down.
+    pub fn forget_peak_memory(&self) {
+        fs::write(format!("/proc/{}/clear_refs", self.process_id()), "5").expect("a new peak");
     }
 
     /// Waits until the process ends. Returns its exit code, or `None` if a signal ended it.
