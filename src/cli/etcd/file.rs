@@ -195,7 +195,7 @@ fn set(given: &mut Given, flag: Option<&Flag>, key: &str, node: &Node) -> Result
     let stored = flag_value(flag, node).and_then(|value| {
         // Files that programs write have the zero value for every setting that they leave open.
         let is_unset = match flag.name {
-            "auth-token" => false,
+            "auth-token" | "initial-cluster" => false,
             "self-signed-cert-validity" => value == "0",
             _ => value.is_empty(),
         };

@@ -45,12 +45,20 @@ async fn wrong_lists_are_refused_in_the_words_of_etcd() {
     let (own, other) = (site.peer_url(0), site.peer_url(1));
     for (list, text) in [
         (format!("x={own}"), "couldn't find local name"),
+        (String::new(), "couldn't find local name"),
+        (" ,".to_owned(), "couldn't find local name"),
         (format!("m0={other}"), "but missing from --initial-advertise-peer-urls"),
         (format!("m0={own},m1={own}"), "has duplicate url"),
         (own.clone(), "has no name"),
     ] {
         site.refuses(0, &[&format!("--initial-cluster={list}")], text).await;
     }
+    let file = format!(
+        "listen-client-urls: {}\nlisten-peer-urls: {own}\ninitial-cluster: ''\n",
+        site.client_url(0)
+    );
+    fs::write(site.place.path("empty-list.yml"), file).expect("write the file");
+    site.refuses(0, &["--config-file=empty-list.yml"], "couldn't find local name").await;
     site.refuses(0, &[&site.cluster(2), EXISTING], "cannot fetch cluster info").await;
     let _running = site.serve(0, &[]).await;
     site.refuses(1, &[&site.cluster(2), EXISTING], "member count is unequal").await;

@@ -24,12 +24,19 @@ pub(super) struct Initial {
 }
 
 impl Initial {
-    /// Parses the list, and checks it against this member's name and peer URLs.
-    pub fn parse(name: &str, own_urls: &[String], list: &str, token: &str) -> Result<Self, Fatal> {
+    /// Parses the list, and checks it against this member's name and peer URLs. An empty list is not
+    /// a missing one: it comes from an unset variable, and each member would found a cluster alone.
+    pub fn parse(
+        name: &str,
+        own_urls: &[String],
+        list: Option<&str>,
+        token: &str,
+    ) -> Result<Self, Fatal> {
+        let list = list.unwrap_or(DEFAULT_LIST);
         let name = or_default(name);
         let advertised = checked(PEER_URLS, own_urls)?;
         let mut named = by_name(list)?;
-        if named.is_empty() || list == DEFAULT_LIST {
+        if list == DEFAULT_LIST {
             named = BTreeMap::from([(name.to_owned(), own_urls.to_vec())]);
         }
         let (mut members, mut seen) = (Vec::new(), BTreeSet::new());
@@ -114,7 +121,7 @@ mod tests {
     use super::*;
 
     fn parse(own: &str, list: &str) -> Result<Initial, Fatal> {
-        Initial::parse("a", &split(own), list, "etcd-cluster")
+        Initial::parse("a", &split(own), Some(list), "etcd-cluster")
     }
 
     #[test]
@@ -127,8 +134,9 @@ mod tests {
 
     #[test]
     fn a_name_alone_is_a_cluster_of_one() {
-        for list in ["", DEFAULT_LIST] {
-            let own = parse("http://localhost:2380", list).unwrap().own;
+        for list in [None, Some(DEFAULT_LIST)] {
+            let urls = split("http://localhost:2380");
+            let own = Initial::parse("a", &urls, list, "etcd-cluster").unwrap().own;
             assert_eq!((own.id, own.name.as_str()), (0x8e9e_05c5_2164_694d, "a"));
         }
     }
