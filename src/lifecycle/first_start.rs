@@ -70,10 +70,12 @@ impl Lifecycle {
         let rivals = running.clone().filter(|peer| !fits(peer) && !peer.is_etcd());
         if !running.clone().any(is_awaited) {
             if let Some(rival) = rivals.clone().find(|rival| survey.has_quorum(rival, None)) {
+                let id = self.options.id;
                 return effects.push(Effect::Refuse(
                     match rival.lineage.shares_origin(&own.lineage) {
-                        true => advice::already_bootstrapped(self.options.id),
-                        false => advice::other_origin(self.options.id),
+                        true if rival.has_removed(id) => advice::removed_before(id),
+                        true => advice::already_bootstrapped(id),
+                        false => advice::other_origin(id),
                     },
                 ));
             }

@@ -65,6 +65,17 @@ async fn wrong_lists_are_refused_in_the_words_of_etcd() {
 }
 
 #[tokio::test]
+async fn a_late_founder_learns_that_a_force_has_removed_it() {
+    let site = Site::new();
+    let cluster = site.cluster(3);
+    let founders = [0, 1].map(|member| site.start(member, &[&cluster]));
+    site.ready(0).await;
+    drop(founders);
+    let _forced = site.serve(0, &["--force-new-cluster"]).await;
+    site.refuses(2, &[&cluster], "has already been bootstrapped and removed").await;
+}
+
+#[tokio::test]
 async fn a_majority_starts_the_cluster_and_a_wiped_founder_stays_out() {
     let site = Site::new();
     let list = site.cluster(3);
