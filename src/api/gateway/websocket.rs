@@ -29,15 +29,9 @@ use tokio::{
 use tokio_tungstenite::{
     WebSocketStream,
     tungstenite::{
-        Message,
+        Message, Utf8Bytes,
         handshake::derive_accept_key,
-        protocol::{
-            Role, WebSocketConfig,
-            frame::{
-                Frame,
-                coding::{Data, OpCode},
-            },
-        },
+        protocol::{Role, WebSocketConfig},
     },
 };
 use tokio_util::io::{ReaderStream, StreamReader};
@@ -69,10 +63,6 @@ const WAITING_MESSAGES: usize = 1;
 /// Size of the read and write buffers in bytes. They are small, because messages are small and
 /// connections many.
 const BUFFER_BYTES: usize = 4 << 10;
-
-/// Maximum size of a fragment of a response, in bytes. tungstenite copies each into a buffer that
-/// keeps the size of the largest.
-const FRAGMENT_BYTES: usize = 64 << 10;
 
 /// Protocol name with which browsers send a token, because they can't set an `Authorization`
 /// header.
@@ -235,26 +225,15 @@ async fn answer<S: Sink<Message> + Unpin>(
         tokio::select! {
             frame = answers.frame() => {
                 let Some(Ok(frame)) = frame else { return Ok(()) };
-                // Each frame is a line of JSON.
+                // Each piece is a line of JSON. Fragments would spare tungstenite's copy of it, but
+                // Go's `x/net/websocket` takes each frame for a whole message.
                 let line = frame.into_data().unwrap_or_default();
-                send_text(line.slice(..line.trim_ascii_end().len()), outgoing).await?;
+                let line = line.slice(..line.trim_ascii_end().len());
+                if let Ok(text) = Utf8Bytes::try_from(line) {
+                    outgoing.send(Message::Text(text)).await?;
+                }
             }
             _ = pings.tick() => outgoing.send(Message::Ping(Bytes::new())).await?,
         }
     }
-}
-
-/// Sends a text as one message. Its fragments may end inside a character (RFC 6455, section 5.6).
-async fn send_text<S: Sink<Message> + Unpin>(
-    mut text: Bytes,
-    outgoing: &mut S,
-) -> Result<(), S::Error> {
-    let mut kind = Data::Text;
-    while !text.is_empty() {
-        let fragment = text.split_to(text.len().min(FRAGMENT_BYTES));
-        let frame = Frame::message(fragment, OpCode::Data(kind), text.is_empty());
-        outgoing.send(Message::Frame(frame)).await?;
-        kind = Data::Continue;
-    }
-    Ok(())
 }

@@ -4,7 +4,7 @@ use std::{future::ready, time::Duration};
 
 use futures_util::{SinkExt as _, StreamExt as _};
 use serde_json::{Value, json};
-use tokio::{net::TcpStream, time::timeout};
+use tokio::{io::AsyncReadExt as _, net::TcpStream, time::timeout};
 use tokio_tungstenite::{
     WebSocketStream, client_async,
     tungstenite::{Error, Message, client::IntoClientRequest as _},
@@ -277,6 +277,25 @@ async fn watches_work_over_a_websocket() {
         metrics.contains("\nmetastore_watches 0\n").then_some(())
     })
     .await;
+}
+
+/// Go's `x/net/websocket` takes each frame for a whole message.
+#[tokio::test]
+async fn a_large_answer_over_a_websocket_is_one_frame() {
+    const VALUE_BYTES: usize = 1 << 20;
+    /// First bytes of a final frame of text whose length takes eight bytes (RFC 6455, section 5.2).
+    const LONG_FINAL_TEXT: u16 = 0x817f;
+    let mut server = Server::new();
+    server.node.set("--max-request-bytes", "2MiB");
+    server.node.start().await;
+    let mut socket = web_socket(server.port(), "/v3/watch", &[]).await.expect("a WebSocket");
+    socket.send(Message::text(r#"{"create_request":{"key":"Zm9v"}}"#)).await.expect("send");
+    assert_eq!(told(&mut socket).await["result"]["created"], true);
+    server.port().put("/foo", vec![7; VALUE_BYTES]).await.is(204);
+    let stream = socket.get_mut();
+    let start = timeout(DEADLINE, stream.read_u16()).await.expect("in time").expect("a frame");
+    assert_eq!(start, LONG_FINAL_TEXT);
+    assert!(stream.read_u64().await.expect("a length") > VALUE_BYTES as u64);
 }
 
 #[tokio::test]

@@ -1,17 +1,10 @@
 //! Memory of a member whose JSON gateway has many watchers of one large revision.
 
-use futures_util::SinkExt as _;
 use serde_json::Value;
-use tokio_tungstenite::tungstenite::Message;
 
-use super::{
-    Server,
-    gateway::{begin_watch, told, web_socket},
-};
+use super::{Server, gateway::begin_watch};
 
-/// Number of watchers over HTTP, and again over WebSockets.
-const WATCHERS: usize = 12;
-
+const WATCHERS: usize = 16;
 const KEYS: usize = 16;
 const VALUE_BYTES: usize = 999_999;
 
@@ -19,7 +12,7 @@ const VALUE_BYTES: usize = 999_999;
 const WATCH: &str = r#"{"create_request":{"key":"Yg==","range_end":"Yw==","prev_kv":true}}"#;
 
 #[tokio::test]
-async fn watchers_of_a_large_revision_share_its_line_and_get_it_as_one_message() {
+async fn watchers_of_a_large_revision_share_its_line_and_get_it_as_one_chunk() {
     let mut server = Server::new();
     server.node.set("--max-request-bytes", "1MiB");
     server.node.start().await;
@@ -28,31 +21,25 @@ async fn watchers_of_a_large_revision_share_its_line_and_get_it_as_one_message()
         port.put(&format!("/b{number}"), "v".repeat(VALUE_BYTES)).await.is(204);
     }
     let mut connections = Vec::new();
-    let mut sockets = Vec::new();
     for _ in 0..WATCHERS {
         connections.push(begin_watch(port, WATCH).await);
-        let mut socket = web_socket(port, "/v3/watch", &[]).await.expect("a WebSocket");
-        socket.send(Message::text(WATCH)).await.expect("send");
-        assert_eq!(told(&mut socket).await["result"]["created"], true);
-        sockets.push(socket);
     }
 
     server.node.forget_peak_memory();
     let before_kib = server.node.peak_memory_kib();
     port.delete("/b?prefix").await.is(200);
     let value = "dnZ2".repeat(VALUE_BYTES / 3);
-    for (connection, socket) in connections.iter_mut().zip(&mut sockets) {
+    for connection in &mut connections {
         // etcd3gw parses each chunk as a message.
         let chunk = connection.chunk().await.expect("the watch goes on");
         let line: Value = serde_json::from_slice(&chunk).expect("a whole line");
         let events = line["result"]["events"].as_array().expect("events");
         assert_eq!(events.len(), KEYS);
         assert!(events.iter().all(|event| event["prev_kv"]["value"] == value));
-        assert!(told(socket).await == line, "a WebSocket got another message");
     }
 
-    // A copy for each watcher of either kind would exceed this.
-    let allowed_kib = (WATCHERS * KEYS * value.len() * 3 / 4) as u64 >> 10;
+    // A copy for each watcher would take twice this.
+    let allowed_kib = (WATCHERS * KEYS * value.len() / 2) as u64 >> 10;
     let grown_kib = server.node.peak_memory_kib() - before_kib;
     assert!(grown_kib < allowed_kib, "the member grew by {grown_kib} KiB");
 }
