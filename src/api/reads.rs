@@ -381,7 +381,7 @@ impl Reads {
 
 /// Returns the maximum number of concurrent scans: the number of processors, but at least
 /// [`MIN_SCANS`].
-fn max_scans() -> usize {
+pub(super) fn max_scans() -> usize {
     available_parallelism().map_or(MIN_SCANS, |processors| processors.get().max(MIN_SCANS))
 }
 

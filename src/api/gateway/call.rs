@@ -17,7 +17,9 @@ use tonic::{Status, Streaming, codec::Codec as _};
 use tonic_prost::ProstCodec;
 
 use super::{
-    Deadline, Gateway, Route, failure, json, json_line, large_json,
+    Deadline, Gateway, Route, failure, json,
+    json_line::LineEncoder,
+    large_json,
     messages::{self, EncodedMessage},
     objects::{Objects, until_unreadable},
     stream_of,
@@ -90,13 +92,13 @@ async fn ask_once<Q: Question, A: Answer>(
     request: Request,
 ) -> Result<Response, Response> {
     let (head, question) = question::<Q>(&gateway, request).await?;
-    let answer =
-        async { json_of::<A>(call(&gateway, route, head, framed(question).into()).await?).await };
-    answer.await.map(json).map_err(|status| failure::whole(&status))
+    let failed = |status| failure::whole(&status);
+    let response = call(&gateway, route, head, framed(question).into()).await.map_err(failed)?;
+    json_of::<A>(&gateway.encoder, response).await.map(json).map_err(failed)
 }
 
 /// Converts the response to a call with one message to JSON.
-async fn json_of<A: Answer>(response: Response) -> Result<Body, Status> {
+async fn json_of<A: Answer>(encoder: &LineEncoder, response: Response) -> Result<Body, Status> {
     let (mut head, body) = response.into_parts();
     if let Some(&kind) = head.extensions.get::<etcd::LargeAnswer>() {
         return Ok(large_json::convert(kind, body));
@@ -111,7 +113,7 @@ async fn json_of<A: Answer>(response: Response) -> Result<Body, Status> {
     // been sent.
     let memory = head.extensions.remove::<AnswerMemory>();
     let message_bytes = answer.encoded_len();
-    Ok(holding(Body::from(json_line::encode(|| Ok(answer), message_bytes).await?), memory))
+    Ok(holding(Body::from(encoder.encode(|| Ok(answer), message_bytes).await?), memory))
 }
 
 /// Answers a call with one request and a stream of responses.

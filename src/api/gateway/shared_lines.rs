@@ -20,7 +20,7 @@ use tonic::Status;
 
 use super::{
     call::Answer,
-    json_line::{self, LARGE_BYTES},
+    json_line::{LARGE_BYTES, LineEncoder},
     messages::EncodedMessage,
 };
 use crate::net::body_guard::GuardedChunk;
@@ -32,8 +32,11 @@ struct Line<A> {
 }
 
 /// Large lines that are being encoded or sent. Clones share them.
-#[derive(Debug, Clone, Default)]
-pub(super) struct SharedLines(Arc<Mutex<HashMap<MessageId, Weak<SharedLine>>>>);
+#[derive(Debug, Clone)]
+pub(super) struct SharedLines {
+    by_message: Arc<Mutex<HashMap<MessageId, Weak<SharedLine>>>>,
+    encoder: LineEncoder,
+}
 
 /// Identifies a message without reading its events. Watches of the same range get those in the same
 /// memory, and only the header and the watch id before them may differ.
@@ -53,10 +56,14 @@ struct SharedLine {
 }
 
 impl SharedLines {
+    pub(super) fn new(encoder: LineEncoder) -> Self {
+        Self { by_message: Arc::default(), encoder }
+    }
+
     /// Returns a response as a line of JSON.
     pub(super) async fn encode<A: Answer>(&self, message: EncodedMessage) -> Result<Bytes, Status> {
         if message.len() < LARGE_BYTES {
-            return encode_alone::<A>(message).await;
+            return encode_alone::<A>(self.encoder.clone(), message).await;
         }
         let line = self.find_or_begin::<A>(message);
         let data = line.json.clone().await?;
@@ -68,14 +75,14 @@ impl SharedLines {
         let Range { start, end } = message.end.as_ptr_range();
         let id =
             MessageId { start: message.start.clone(), end_addresses: start.addr()..end.addr() };
-        let mut lines = self.0.lock();
+        let mut lines = self.by_message.lock();
         if let Some(line) = lines.get(&id).and_then(Weak::upgrade) {
             return line;
         }
         let line = Arc::new(SharedLine {
             id: id.clone(),
             _end: message.end.clone(),
-            json: encode_alone::<A>(message).boxed().shared(),
+            json: encode_alone::<A>(self.encoder.clone(), message).boxed().shared(),
             lines: self.clone(),
         });
         lines.insert(id, Arc::downgrade(&line));
@@ -85,7 +92,7 @@ impl SharedLines {
 
 impl Drop for SharedLine {
     fn drop(&mut self) {
-        let mut lines = self.lines.0.lock();
+        let mut lines = self.lines.by_message.lock();
         // Another stream may have begun the same line anew since the last one let go of this.
         if lines.get(&self.id).is_some_and(|line| line.strong_count() == 0) {
             lines.remove(&self.id);
@@ -93,10 +100,13 @@ impl Drop for SharedLine {
     }
 }
 
-async fn encode_alone<A: Answer>(message: EncodedMessage) -> Result<Bytes, Status> {
+async fn encode_alone<A: Answer>(
+    encoder: LineEncoder,
+    message: EncodedMessage,
+) -> Result<Bytes, Status> {
     let message_bytes = message.len();
     let decode = || Ok(Line { result: message.decode::<A>()? });
-    json_line::encode(decode, message_bytes).await.map(Bytes::from)
+    encoder.encode(decode, message_bytes).await.map(Bytes::from)
 }
 
 #[cfg(test)]
@@ -129,7 +139,7 @@ mod tests {
 
     #[tokio::test]
     async fn only_the_same_response_shares_a_line_and_only_while_that_is_sent() {
-        let lines = SharedLines::default();
+        let lines = SharedLines::new(LineEncoder::new(1));
         let events = event(0, LARGE_BYTES);
         let first = line(&lines, 1, &events).await;
         let second = line(&lines, 1, &events).await;
@@ -143,9 +153,9 @@ mod tests {
         assert_ne!(line(&lines, 1, &event(1, LARGE_BYTES)).await, first);
 
         drop(first);
-        assert_eq!(lines.0.lock().len(), 1);
+        assert_eq!(lines.by_message.lock().len(), 1);
         drop(second);
-        assert!(lines.0.lock().is_empty());
+        assert!(lines.by_message.lock().is_empty());
         assert!(events.is_unique());
     }
 
@@ -155,7 +165,7 @@ mod tests {
         runtime.expect("a runtime").block_on(async {
             let (release, released) = mpsc::channel::<()>();
             let _only_thread = spawn_blocking(move || released.recv());
-            let lines = SharedLines::default();
+            let lines = SharedLines::new(LineEncoder::new(1));
             let Poll::Ready(small) = poll!(pin!(line(&lines, 0, &event(0, 3)))) else {
                 panic!("no line")
             };
