@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::{Server, gateway::begin_watch};
+use super::{Server, gateway::begin_watch, process::DEADLINE};
 
 const WATCHERS: usize = 16;
 const KEYS: usize = 16;
@@ -28,6 +28,10 @@ async fn watchers_of_a_large_revision_share_its_line_and_get_it_as_one_chunk() {
     server.node.forget_peak_memory();
     let before_kib = server.node.peak_memory_kib();
     port.delete("/b?prefix").await.is(200);
+    // Reads no line to its end before all have begun, so that all are in memory at once.
+    for connection in &mut connections {
+        assert!(!connection.silent_for(DEADLINE).await, "no line has begun");
+    }
     let value = "dnZ2".repeat(VALUE_BYTES / 3);
     for connection in &mut connections {
         // etcd3gw parses each chunk as a message.
