@@ -46,7 +46,7 @@ async fn wrong_lists_are_refused_in_the_words_of_etcd() {
     for (list, text) in [
         (format!("x={own}"), "couldn't find local name"),
         (String::new(), "couldn't find local name"),
-        (" ,".to_owned(), "couldn't find local name"),
+        (" ,".to_owned(), "--initial-cluster is empty"),
         (format!("m0={other}"), "but missing from --initial-advertise-peer-urls"),
         (format!("m0={own},m1={own}"), "has duplicate url"),
         (own.clone(), "has no name"),

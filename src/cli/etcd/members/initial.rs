@@ -55,7 +55,13 @@ impl Initial {
         let Some(own) = members.iter().find(|member| member.name == name).cloned() else {
             let what =
                 format!("couldn't find local name {name:?} in the initial cluster configuration");
-            return Err(Fatal::new(what, "add this member, or give it a --name from the list"));
+            let remedy = match members.is_empty() {
+                true => {
+                    "--initial-cluster is empty; name the members, or leave it out for a cluster of one"
+                }
+                false => "add this member, or give it a --name from the list",
+            };
+            return Err(Fatal::new(what, remedy));
         };
         check_advertised(&own.peer_urls(), &advertised, list)?;
         let cluster_id = derive_cluster_id(members.iter().map(|member| member.id));
