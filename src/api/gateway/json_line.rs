@@ -1,6 +1,7 @@
 //! Encodes a response as a line of JSON, without delaying other requests.
 
 use std::{
+    convert::identity,
     io::{self, Write},
     sync::{Arc, Weak},
 };
@@ -52,7 +53,7 @@ impl LineEncoder {
             .await
         }));
         // When the runtime stops, it drops tasks that have not begun.
-        let written = encoding.await.flatten().map_err(|_| Error::Stopped)?;
+        let written = encoding.await.and_then(identity).map_err(|_| Error::Stopped)?;
         Ok(written?.bytes)
     }
 }
