@@ -9,12 +9,11 @@ use axum::{
     response::Response,
 };
 use bytes::Bytes;
-use futures_util::{Stream, StreamExt as _, stream};
+use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use prost::Message;
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::time::timeout;
-use tonic::{Status, Streaming, codec::Codec as _};
-use tonic_prost::ProstCodec;
+use tonic::Status;
 
 use super::{
     Deadline, Gateway, Route, failure, json,
@@ -103,17 +102,14 @@ async fn json_of<A: Answer>(encoder: &LineEncoder, response: Response) -> Result
     if let Some(&kind) = head.extensions.get::<etcd::LargeAnswer>() {
         return Ok(large_json::convert(kind, body));
     }
-    let decoder = ProstCodec::<A, A>::default().decoder();
-    let mut answers = Streaming::new_response(decoder, body, head.status, None, Some(usize::MAX));
-    let answer = answers.message().await?;
-    let answer = answer.ok_or_else(|| Status::internal("Missing response message."))?;
-    answers.trailers().await?;
-    drop(answers);
+    let answers: Vec<_> = messages::split(body).try_collect().await?;
+    let [answer] = <[_; 1]>::try_from(answers).map_err(|_| failure::malformed())?;
     // The body of the gRPC call has ended, but the memory stays reserved until the JSON body has
     // been sent.
     let memory = head.extensions.remove::<AnswerMemory>();
-    let message_bytes = answer.encoded_len();
-    Ok(holding(Body::from(encoder.encode(|| Ok(answer), message_bytes).await?), memory))
+    let message_bytes = answer.len();
+    let line = encoder.encode(|| answer.decode::<A>(), message_bytes).await?;
+    Ok(holding(Body::from(line), memory))
 }
 
 /// Answers a call with one request and a stream of responses.
