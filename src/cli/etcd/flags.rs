@@ -87,6 +87,10 @@ const fn refused(flag: Flag, remedy: &'static str) -> Flag {
     Flag { effect: Effect::Refused(remedy), ..flag }
 }
 
+/// Default of `--initial-cluster`: a cluster of one. Configuration files often spell it out beside
+/// another name.
+pub(super) const DEFAULT_LIST: &str = "default=http://localhost:2380";
+
 pub(super) const NO_DISCOVERY: &str = "name all members in --initial-cluster instead";
 const NO_V2: &str = "the v2 API and its proxy are gone since etcd 3.6: use the v3 API";
 
@@ -129,7 +133,7 @@ pub(super) const FLAGS: &[Flag] = &[
     ignored(number("bootstrap-defrag-threshold-megabytes", "0")),
     ignored(switch("unsafe-no-fsync")),
     urls("initial-advertise-peer-urls", "http://localhost:2380"),
-    text("initial-cluster", ""),
+    text("initial-cluster", DEFAULT_LIST),
     text("initial-cluster-state", "new"),
     text("initial-cluster-token", "etcd-cluster"),
     urls("advertise-client-urls", "http://localhost:2379"),

@@ -305,7 +305,7 @@ impl Given {
             }
         }
         let ways = ["initial-cluster", "discovery-endpoints", "discovery-srv"];
-        if ways.iter().filter(|way| !self.value(way).is_empty()).count() > 1 {
+        if ways.iter().filter_map(|way| self.get(way)).filter(|it| !it.is_empty()).count() > 1 {
             let text = "multiple discovery or bootstrap flags are set. Choose one of \
                         \"initial-cluster\", \"discovery-endpoints\" or \"discovery-srv\"";
             return Err(settings(text.to_owned()));

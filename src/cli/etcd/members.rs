@@ -129,7 +129,7 @@ fn first_start(given: &Given, config: &mut Config) -> Result<Option<Members>, Fa
     let initial = Initial::parse(
         given.value("name"),
         &own_urls,
-        given.get("initial-cluster"),
+        given.value("initial-cluster"),
         given.value("initial-cluster-token"),
     )?;
     config.join = match given.value("initial-cluster-state") {

@@ -7,14 +7,11 @@ use std::{
 
 use super::{PEER_URLS, checked, split};
 use crate::{
-    cli::etcd::values::plain_url,
+    cli::etcd::{flags::DEFAULT_LIST, values::plain_url},
     config::{derive_cluster_id, derive_member_id},
     error::Fatal,
     proto::{Member, Members, split_urls},
 };
-
-/// Default of `--initial-cluster`. Configuration files often spell it out beside another name.
-const DEFAULT_LIST: &str = "default=http://localhost:2380";
 
 /// Members at a first start.
 #[derive(Debug, Clone, PartialEq)]
@@ -26,13 +23,7 @@ pub(super) struct Initial {
 impl Initial {
     /// Parses the list, and checks it against this member's name and peer URLs. An empty list is not
     /// a missing one: it comes from an unset variable, and each member would found a cluster alone.
-    pub fn parse(
-        name: &str,
-        own_urls: &[String],
-        list: Option<&str>,
-        token: &str,
-    ) -> Result<Self, Fatal> {
-        let list = list.unwrap_or(DEFAULT_LIST);
+    pub fn parse(name: &str, own_urls: &[String], list: &str, token: &str) -> Result<Self, Fatal> {
         let name = or_default(name);
         let advertised = checked(PEER_URLS, own_urls)?;
         let mut named = by_name(list)?;
@@ -127,7 +118,7 @@ mod tests {
     use super::*;
 
     fn parse(own: &str, list: &str) -> Result<Initial, Fatal> {
-        Initial::parse("a", &split(own), Some(list), "etcd-cluster")
+        Initial::parse("a", &split(own), list, "etcd-cluster")
     }
 
     #[test]
@@ -140,11 +131,8 @@ mod tests {
 
     #[test]
     fn a_name_alone_is_a_cluster_of_one() {
-        for list in [None, Some(DEFAULT_LIST)] {
-            let urls = split("http://localhost:2380");
-            let own = Initial::parse("a", &urls, list, "etcd-cluster").unwrap().own;
-            assert_eq!((own.id, own.name.as_str()), (0x8e9e_05c5_2164_694d, "a"));
-        }
+        let own = parse("http://localhost:2380", DEFAULT_LIST).unwrap().own;
+        assert_eq!((own.id, own.name.as_str()), (0x8e9e_05c5_2164_694d, "a"));
     }
 
     proptest::proptest! {
