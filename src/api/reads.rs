@@ -64,7 +64,7 @@ const MIN_BUFFERED_BYTES: usize = 2 << 20;
 
 /// Maximum size in bytes of a response that is not counted against the memory for responses. The
 /// memory for small responses is bounded by the number of requests in flight.
-const SMALL_ANSWER_BYTES: usize = 64 << 10;
+pub(super) const SMALL_ANSWER_BYTES: usize = 64 << 10;
 
 /// Memory for a burst of responses to writes, in KiB. One log entry returns up to 64 MiB at once,
 /// however fast the clients read. With this, one client of the smallest budget can take them all.
@@ -79,6 +79,7 @@ pub(super) struct Reads {
     scans: Limit,
     lines: Limit,
     disk: Limit,
+    encodings: Limit,
     streams: Limit,
     stream_reads: Arc<Semaphore>,
     /// Memory for large responses, in KiB.
@@ -225,6 +226,7 @@ impl Reads {
             scans: Limit::new(scans, scans),
             lines: Limit::new(MAX_LINE_SCANS, MAX_LINE_SCANS),
             disk: Limit::new(disk_reads, disk_reads),
+            encodings: Limit::new(scans, scans),
             streams: Limit::new(limits.max_streams, limits.max_streams * 7 / 8),
             stream_reads: Arc::new(Semaphore::new(MAX_STREAM_READS)),
             answers: Limit::new(answers_kib, answers_kib / 8 * 7),
@@ -240,6 +242,7 @@ impl Reads {
             scans: self.scans.for_another_client(),
             lines: self.lines.for_another_client(),
             disk: self.disk.for_another_client(),
+            encodings: self.encodings.for_another_client(),
             streams: self.streams.for_another_client(),
             stream_reads: Arc::clone(&self.stream_reads),
             answers: self.answers.for_another_client(),
@@ -264,6 +267,12 @@ impl Reads {
     /// ([`ReadThread::OnDisk`]).
     pub(super) async fn disk_slot(&self) -> ReadSlot {
         ReadSlot(self.disk.acquire(1).await)
+    }
+
+    /// Waits for a slot to encode a large response as JSON. These slots are separate from those of
+    /// scans, because the watchers of one large revision could keep them all for minutes.
+    pub(super) async fn encoding_slot(&self) -> ReadSlot {
+        ReadSlot(self.encodings.acquire(1).await)
     }
 
     /// Waits for a slot, as [`Reads::scan_slot`] does, to stream a response as fast as the client
@@ -381,7 +390,7 @@ impl Reads {
 
 /// Returns the maximum number of concurrent scans: the number of processors, but at least
 /// [`MIN_SCANS`].
-pub(super) fn max_scans() -> usize {
+fn max_scans() -> usize {
     available_parallelism().map_or(MIN_SCANS, |processors| processors.get().max(MIN_SCANS))
 }
 

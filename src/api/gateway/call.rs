@@ -16,15 +16,13 @@ use tokio::time::timeout;
 use tonic::Status;
 
 use super::{
-    Deadline, Gateway, Route, failure, json,
-    json_line::LineEncoder,
-    large_json,
+    Deadline, Gateway, Route, failure, json, json_line, large_json,
     messages::{self, EncodedMessage},
     objects::{Objects, until_unreadable},
     stream_of,
 };
 use crate::{
-    api::{self, admission::Admission, etcd, reads::AnswerMemory},
+    api::{self, admission::Admission, budget::Client, etcd, reads::AnswerMemory},
     net::body_guard::holding,
 };
 
@@ -91,13 +89,14 @@ async fn ask_once<Q: Question, A: Answer>(
     request: Request,
 ) -> Result<Response, Response> {
     let (head, question) = question::<Q>(&gateway, request).await?;
+    let client = Admission::of(&head.extensions).client().clone();
     let failed = |status| failure::whole(&status);
     let response = call(&gateway, route, head, framed(question).into()).await.map_err(failed)?;
-    json_of::<A>(&gateway.encoder, response).await.map(json).map_err(failed)
+    json_of::<A>(&client, response).await.map(json).map_err(failed)
 }
 
 /// Converts the response to a call with one message to JSON.
-async fn json_of<A: Answer>(encoder: &LineEncoder, response: Response) -> Result<Body, Status> {
+async fn json_of<A: Answer>(client: &Client, response: Response) -> Result<Body, Status> {
     let (mut head, body) = response.into_parts();
     if let Some(&kind) = head.extensions.get::<etcd::LargeAnswer>() {
         return Ok(large_json::convert(kind, body));
@@ -108,7 +107,7 @@ async fn json_of<A: Answer>(encoder: &LineEncoder, response: Response) -> Result
     // been sent.
     let memory = head.extensions.remove::<AnswerMemory>();
     let message_bytes = answer.len();
-    let line = encoder.encode(|| answer.decode::<A>(), message_bytes).await?;
+    let line = json_line::encode(client, || answer.decode::<A>(), message_bytes).await?;
     Ok(holding(Body::from(line), memory))
 }
 
@@ -123,9 +122,12 @@ pub(super) fn server_stream<Q: Question, A: Answer>(
             Ok(asked) => asked,
             Err(response) => return response,
         };
+        let client = Admission::of(&head.extensions).client().clone();
         let deadline = head.extensions.get().copied().unwrap_or_default();
         match call(&gateway, route, head, framed(question).into()).await {
-            Ok(response) => lines::<A>(gateway, messages::split(response.into_body()), deadline),
+            Ok(response) => {
+                lines::<A>(gateway, client, messages::split(response.into_body()), deadline)
+            }
             Err(status) => failure::whole(&status),
         }
     })
@@ -158,8 +160,8 @@ async fn converse<Q: Question, A: Answer>(
     stays_open: bool,
 ) -> Response {
     let (head, body) = request.into_parts();
-    let client_of_request = Admission::of(&head.extensions).client();
-    let mut objects = Objects::<Q>::new(body, client_of_request, gateway.body_idle_timeout);
+    let client = Admission::of(&head.extensions).client().clone();
+    let mut objects = Objects::<Q>::new(body, &client, gateway.body_idle_timeout);
     // The first request is read before the call begins, so that an invalid one gets its own HTTP
     // status.
     let first = match timeout(gateway.body_idle_timeout, objects.next()).await {
@@ -176,7 +178,7 @@ async fn converse<Q: Question, A: Answer>(
     match call(&gateway, route, head, questions).await {
         Ok(response) => {
             let answers = Box::pin(messages::split(response.into_body()));
-            lines::<A>(gateway, until_unreadable(answers, unreadable), deadline)
+            lines::<A>(gateway, client, until_unreadable(answers, unreadable), deadline)
         }
         Err(status) => failure::whole(&status),
     }
@@ -203,19 +205,20 @@ async fn question<Q: Question>(
 /// etcd's clients take an empty line for the end of a watch, and dead connections are detected without it.
 fn lines<A: Answer>(
     gateway: Gateway,
+    client: Client,
     answers: impl Stream<Item = Result<EncodedMessage, Status>> + Send + 'static,
     deadline: Deadline,
 ) -> Response {
-    let start = Some((Box::pin(answers), gateway.lines));
+    let start = Some((Box::pin(answers), gateway.lines, client));
     let lines = stream::unfold(start, move |state| async move {
-        let (mut answers, lines) = state?;
+        let (mut answers, lines, client) = state?;
         let next = deadline.limit(answers.next()).await;
         let line = match next.unwrap_or_else(|late| Some(Err(late)))? {
-            Ok(answer) => lines.encode::<A>(answer).await,
+            Ok(answer) => lines.encode::<A>(&client, answer).await,
             Err(status) => Err(status),
         };
         Some(match line {
-            Ok(line) => (line, Some((answers, lines))),
+            Ok(line) => (line, Some((answers, lines, client))),
             Err(status) => (failure::last(&status).into(), None),
         })
     });

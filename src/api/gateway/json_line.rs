@@ -1,61 +1,39 @@
 //! Encodes a response as a line of JSON, without delaying other requests.
 
 use std::{
-    convert::identity,
     io::{self, Write},
     sync::{Arc, Weak},
 };
 
 use serde::Serialize;
-use tokio::{sync::Semaphore, task::spawn_blocking};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
-use crate::api::etcd::status::Error;
+use crate::api::{budget::Client, etcd::status::Error, reads::SMALL_ANSWER_BYTES};
 
-/// Size in bytes from which a response is encoded on a blocking thread.
-pub(super) const LARGE_BYTES: usize = 64 << 10;
-
-/// Encodes responses. Clones share their threads.
-#[derive(Debug, Clone)]
-pub(super) struct LineEncoder {
-    /// Permits for blocking threads. Without them, many watchers would take all that reads need.
-    threads: Arc<Semaphore>,
-}
-
-impl LineEncoder {
-    pub(super) fn new(max_threads: usize) -> Self {
-        Self { threads: Arc::new(Semaphore::new(max_threads)) }
+/// Encodes the result of `decode` as a line. `message_bytes` is the size of the response in it. A
+/// large one waits for a slot of `client`, because it would keep this thread from all other requests.
+///
+/// Dropping the future ends the work, or a client that keeps reconnecting would pile it up.
+pub(super) async fn encode<T: Serialize>(
+    client: &Client,
+    decode: impl FnOnce() -> Result<T, Status> + Send + 'static,
+    message_bytes: usize,
+) -> Result<Vec<u8>, Status> {
+    if message_bytes <= SMALL_ANSWER_BYTES {
+        return write_line(Vec::new(), &decode()?);
     }
-
-    /// Encodes the result of `decode` as a line. `message_bytes` is the size of the response in it. A large
-    /// one would keep this thread from all other requests, and one revision of a watch can have any size.
-    ///
-    /// Dropping the future ends the work, or a client that keeps reconnecting would pile it up.
-    pub(super) async fn encode<T: Serialize>(
-        &self,
-        decode: impl FnOnce() -> Result<T, Status> + Send + 'static,
-        message_bytes: usize,
-    ) -> Result<Vec<u8>, Status> {
-        if message_bytes < LARGE_BYTES {
-            return write_line(Vec::new(), &decode()?);
-        }
-        let caller = Arc::new(());
-        let buffer = AwaitedBuffer { bytes: Vec::new(), caller: Arc::downgrade(&caller) };
-        let threads = Arc::clone(&self.threads);
-        // A task of its own takes the permit, because a body is polled only while its client reads.
-        let encoding = AbortOnDropHandle::new(tokio::spawn(async move {
-            let permit = threads.acquire_owned().await;
-            spawn_blocking(move || {
-                let _permit = permit;
-                write_line(buffer, &decode()?)
-            })
-            .await
-        }));
-        // When the runtime stops, it drops tasks that have not begun.
-        let written = encoding.await.and_then(identity).map_err(|_| Error::Stopped)?;
-        Ok(written?.bytes)
-    }
+    let caller = Arc::new(());
+    let buffer = AwaitedBuffer { bytes: Vec::new(), caller: Arc::downgrade(&caller) };
+    let client = client.clone();
+    // A task of its own holds the slot, because a body is polled only while its client reads.
+    let encoding = AbortOnDropHandle::new(tokio::spawn(async move {
+        let slot = client.reads().encoding_slot().await;
+        slot.run(move || write_line(buffer, &decode()?)).await
+    }));
+    // When the runtime stops, it drops tasks that have not begun.
+    let written = encoding.await.ok().flatten().ok_or(Error::Stopped)?;
+    Ok(written?.bytes)
 }
 
 fn write_line<W: Write>(mut buffer: W, value: &impl Serialize) -> Result<W, Status> {
@@ -69,6 +47,7 @@ fn write_line<W: Write>(mut buffer: W, value: &impl Serialize) -> Result<W, Stat
 /// Buffer that refuses further bytes once its caller is gone.
 struct AwaitedBuffer {
     bytes: Vec<u8>,
+    /// Not a `CancellationToken`, which would take a lock for each of the many small writes.
     caller: Weak<()>,
 }
 
@@ -98,6 +77,7 @@ mod tests {
     };
 
     use super::*;
+    use crate::api::{Limits, budget::Budget};
 
     /// List of two elements. Its encoding reports each, and then waits until it may go on.
     struct PausingList {
@@ -124,11 +104,19 @@ mod tests {
         (PausingList { written, may_go_on }, go_on, elements)
     }
 
+    /// Number of slots with the smallest budget, on any machine.
+    const SLOTS: usize = 4;
+    const LARGE_BYTES: usize = SMALL_ANSWER_BYTES + 1;
+
+    fn smallest_budget() -> Budget {
+        Budget::new(&Limits { answer_memory_bytes: 1 << 20, ..Limits::new(1) })
+    }
+
     #[tokio::test]
     async fn an_abandoned_encoding_ends_halfway() {
-        let encoder = LineEncoder::new(1);
+        let client = smallest_budget().client_at(1);
         let (list, go_on, mut elements) = pausing_list();
-        let mut encoding = Box::pin(encoder.encode(|| Ok(list), LARGE_BYTES));
+        let mut encoding = Box::pin(encode(&client, || Ok(list), LARGE_BYTES));
         assert!(poll!(&mut encoding).is_pending());
         assert_eq!(elements.recv().await, Some(1));
         drop(encoding);
@@ -137,24 +125,34 @@ mod tests {
     }
 
     #[test]
-    fn encodings_leave_threads_for_reads_and_wait_for_no_stalled_caller() {
+    fn the_queue_of_a_stalled_client_delays_neither_reads_nor_another_client() {
         let mut runtime = runtime::Builder::new_current_thread();
-        let runtime = runtime.max_blocking_threads(2).enable_time().build().expect("a runtime");
+        let runtime = runtime.max_blocking_threads(SLOTS + 1).enable_time().build();
         let steps = async {
-            let encoder = LineEncoder::new(1);
-            let (first_list, first_goes_on, mut first_elements) = pausing_list();
-            let (second_list, second_goes_on, _second_elements) = pausing_list();
-            let mut first = pin!(encoder.encode(|| Ok(first_list), LARGE_BYTES));
-            let mut second = pin!(encoder.encode(|| Ok(second_list), LARGE_BYTES));
-            assert!(poll!(&mut first).is_pending() && poll!(&mut second).is_pending());
+            let budget = smallest_budget();
+            let greedy = budget.client_at(1);
+            // Nobody polls these encodings a second time.
+            let mut stalled = Vec::new();
+            let mut paused = Vec::new();
+            for _ in 0..3 * SLOTS {
+                let (list, go_on, elements) = pausing_list();
+                let mut encoding = Box::pin(encode(&greedy, || Ok(list), LARGE_BYTES));
+                assert!(poll!(&mut encoding).is_pending());
+                stalled.push(encoding);
+                paused.push((go_on, elements));
+            }
+            let modest = budget.client_at(2);
+            let mut last = pin!(encode(&modest, || Ok(3), LARGE_BYTES));
+            assert!(poll!(&mut last).is_pending());
+            let (first_goes_on, mut first_elements) = paused.remove(0);
             assert_eq!(first_elements.recv().await, Some(1));
-            spawn_blocking(|| ()).await.expect("a thread is free");
+            greedy.reads().scan_slot().await.run(|| ()).await.expect("a thread is free");
 
-            // Nobody polls the first two again.
-            drop((first_goes_on, second_goes_on));
-            encoder.encode(|| Ok(3), LARGE_BYTES).await.expect("a line")
+            drop(first_goes_on);
+            last.await.expect("a line")
         };
-        let third = runtime.block_on(async { timeout(Duration::from_secs(60), steps).await });
-        assert_eq!(third.expect("nothing hangs"), b"3\n");
+        let limited = async { timeout(Duration::from_secs(60), steps).await };
+        let last = runtime.expect("a runtime").block_on(limited);
+        assert_eq!(last.expect("nothing hangs"), b"3\n");
     }
 }

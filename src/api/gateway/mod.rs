@@ -27,10 +27,10 @@ use axum::{
 pub(super) use super::gateway::routes::Route;
 use tonic::Status;
 
-use self::{deadline::Deadline, json_line::LineEncoder, shared_lines::SharedLines};
+use self::{deadline::Deadline, shared_lines::SharedLines};
 use super::{
     ACCEL_BUFFERING, Limits, Routed, UNBUFFERED, admission::Subject, auth::Credentials, etcd,
-    http::BodyReader, reads::max_scans,
+    http::BodyReader,
 };
 use crate::net::identity::TlsIdentity;
 
@@ -69,7 +69,6 @@ pub(super) fn credentials(request: &Request) -> (Credentials, Subject) {
 pub(super) struct Gateway {
     calls: etcd::Calls,
     bodies: BodyReader,
-    encoder: LineEncoder,
     lines: SharedLines,
     /// Maximum size of a body, in bytes.
     max_body_bytes: u64,
@@ -81,12 +80,10 @@ impl Gateway {
     pub(super) fn new(calls: etcd::Calls, limits: &Limits) -> Self {
         // Base64 takes four bytes for three.
         let encoded = limits.max_request_bytes.saturating_mul(4).div_ceil(3);
-        let encoder = LineEncoder::new(max_scans());
         Self {
             calls,
             bodies: BodyReader::new(limits.body_idle_timeout),
-            lines: SharedLines::new(encoder.clone()),
-            encoder,
+            lines: SharedLines::default(),
             max_body_bytes: encoded.saturating_add(OVERHEAD_BYTES),
             body_idle_timeout: limits.body_idle_timeout,
         }

@@ -18,12 +18,11 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use tonic::Status;
 
-use super::{
-    call::Answer,
-    json_line::{LARGE_BYTES, LineEncoder},
-    messages::EncodedMessage,
+use super::{call::Answer, json_line, messages::EncodedMessage};
+use crate::{
+    api::{budget::Client, reads::SMALL_ANSWER_BYTES},
+    net::body_guard::GuardedChunk,
 };
-use crate::net::body_guard::GuardedChunk;
 
 /// Response in a stream.
 #[derive(Serialize)]
@@ -32,10 +31,9 @@ struct Line<A> {
 }
 
 /// Large lines that are being encoded or sent. Clones share them.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct SharedLines {
     by_message: Arc<Mutex<HashMap<MessageId, Weak<SharedLine>>>>,
-    encoder: LineEncoder,
 }
 
 /// Identifies a message without reading its events. Watches of the same range get those in the same
@@ -56,22 +54,26 @@ struct SharedLine {
 }
 
 impl SharedLines {
-    pub(super) fn new(encoder: LineEncoder) -> Self {
-        Self { by_message: Arc::default(), encoder }
-    }
-
-    /// Returns a response as a line of JSON.
-    pub(super) async fn encode<A: Answer>(&self, message: EncodedMessage) -> Result<Bytes, Status> {
-        if message.len() < LARGE_BYTES {
-            return encode_alone::<A>(self.encoder.clone(), message).await;
+    /// Returns a response as a line of JSON. A shared line waits in the queue of its first client.
+    pub(super) async fn encode<A: Answer>(
+        &self,
+        client: &Client,
+        message: EncodedMessage,
+    ) -> Result<Bytes, Status> {
+        if message.len() <= SMALL_ANSWER_BYTES {
+            return encode_alone::<A>(client.clone(), message).await;
         }
-        let line = self.find_or_begin::<A>(message);
+        let line = self.find_or_begin::<A>(client, message);
         let data = line.json.clone().await?;
         // Streams that come later find the line for as long as it is being sent.
         Ok(Bytes::from_owner(GuardedChunk { data, _held: line }))
     }
 
-    fn find_or_begin<A: Answer>(&self, message: EncodedMessage) -> Arc<SharedLine> {
+    fn find_or_begin<A: Answer>(
+        &self,
+        client: &Client,
+        message: EncodedMessage,
+    ) -> Arc<SharedLine> {
         let Range { start, end } = message.end.as_ptr_range();
         let id =
             MessageId { start: message.start.clone(), end_addresses: start.addr()..end.addr() };
@@ -82,7 +84,7 @@ impl SharedLines {
         let line = Arc::new(SharedLine {
             id: id.clone(),
             _end: message.end.clone(),
-            json: encode_alone::<A>(self.encoder.clone(), message).boxed().shared(),
+            json: encode_alone::<A>(client.clone(), message).boxed().shared(),
             lines: self.clone(),
         });
         lines.insert(id, Arc::downgrade(&line));
@@ -100,13 +102,10 @@ impl Drop for SharedLine {
     }
 }
 
-async fn encode_alone<A: Answer>(
-    encoder: LineEncoder,
-    message: EncodedMessage,
-) -> Result<Bytes, Status> {
+async fn encode_alone<A: Answer>(client: Client, message: EncodedMessage) -> Result<Bytes, Status> {
     let message_bytes = message.len();
     let decode = || Ok(Line { result: message.decode::<A>()? });
-    encoder.encode(decode, message_bytes).await.map(Bytes::from)
+    json_line::encode(&client, decode, message_bytes).await.map(Bytes::from)
 }
 
 #[cfg(test)]
@@ -119,9 +118,12 @@ mod tests {
     use tokio::{runtime, task::spawn_blocking};
 
     use super::*;
-    use crate::proto::{
-        etcdserverpb::WatchResponse,
-        mvccpb::{Event, KeyValue},
+    use crate::{
+        api::{Limits, budget::Budget},
+        proto::{
+            etcdserverpb::WatchResponse,
+            mvccpb::{Event, KeyValue},
+        },
     };
 
     /// Returns the encoding of an event whose value has so many bytes.
@@ -134,13 +136,14 @@ mod tests {
     async fn line(lines: &SharedLines, watch_id: i64, events: &Bytes) -> Bytes {
         let start = WatchResponse { watch_id, ..WatchResponse::default() }.encode_to_vec().into();
         let message = EncodedMessage { start, end: events.clone() };
-        lines.encode::<WatchResponse>(message).await.expect("a line")
+        let client = Budget::new(&Limits::new(1)).client_at(1);
+        lines.encode::<WatchResponse>(&client, message).await.expect("a line")
     }
 
     #[tokio::test]
     async fn only_the_same_response_shares_a_line_and_only_while_that_is_sent() {
-        let lines = SharedLines::new(LineEncoder::new(1));
-        let events = event(0, LARGE_BYTES);
+        let lines = SharedLines::default();
+        let events = event(0, SMALL_ANSWER_BYTES);
         let first = line(&lines, 1, &events).await;
         let second = line(&lines, 1, &events).await;
         assert_eq!(first.as_ptr(), second.as_ptr());
@@ -150,7 +153,7 @@ mod tests {
         };
         let other_watch = result(line(&lines, 2, &events).await).expect("a result");
         assert_eq!(other_watch["watch_id"], "2");
-        assert_ne!(line(&lines, 1, &event(1, LARGE_BYTES)).await, first);
+        assert_ne!(line(&lines, 1, &event(1, SMALL_ANSWER_BYTES)).await, first);
 
         drop(first);
         assert_eq!(lines.by_message.lock().len(), 1);
@@ -165,18 +168,18 @@ mod tests {
         runtime.expect("a runtime").block_on(async {
             let (release, released) = mpsc::channel::<()>();
             let _only_thread = spawn_blocking(move || released.recv());
-            let lines = SharedLines::new(LineEncoder::new(1));
+            let lines = SharedLines::default();
             let Poll::Ready(small) = poll!(pin!(line(&lines, 0, &event(0, 3)))) else {
                 panic!("no line")
             };
             assert_eq!(small, "{\"result\":{\"events\":[{\"kv\":{\"value\":\"AAAA\"}}]}}\n");
 
-            let events = event(0, 3 * LARGE_BYTES);
+            let events = event(0, 3 * SMALL_ANSWER_BYTES);
             let mut stalled = pin!(line(&lines, 0, &events));
             assert!(poll!(&mut stalled).is_pending());
             drop(release);
             let large = line(&lines, 0, &events).await;
-            assert_eq!(large.len(), small.len() - 4 + 4 * LARGE_BYTES);
+            assert_eq!(large.len(), small.len() - 4 + 4 * SMALL_ANSWER_BYTES);
         });
     }
 }
