@@ -429,6 +429,12 @@ impl Directory {
         self.shared.calls.lock().entry(peer).or_default().send_replace(());
     }
 
+    /// Returns whether `peer` has opened a stream to this member since this one's start.
+    pub(super) fn has_called(&self, peer: u64) -> bool {
+        let sources = self.shared.sources.lock();
+        sources.addresses.get(&peer).is_some_and(|address| address.calls_at.is_some())
+    }
+
     /// Returns a receiver that changes whenever `peer` opens a stream to this member.
     pub(super) fn streams_from(&self, peer: u64) -> watch::Receiver<()> {
         self.shared.calls.lock().entry(peer).or_default().subscribe()

@@ -1,8 +1,8 @@
 //! Stream of raft messages to one peer, which reconnects after a failure.
 
 use std::{
-    collections::VecDeque, convert::Infallible, error::Error, io, iter, pin::pin, sync::Arc,
-    time::Duration,
+    collections::VecDeque, convert::Infallible, error::Error, future, io, iter, pin::pin,
+    sync::Arc, time::Duration,
 };
 
 use axum::http::StatusCode;
@@ -51,6 +51,9 @@ const REPEAT_INTERVAL: Duration = Duration::from_secs(30);
 /// Interval at which a stream looks for its peer at listed URLs other than its own.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Time in which a peer that has accepted this member's stream is expected to open its own.
+const CALL_BACK_TIME: Duration = Duration::from_secs(10);
+
 /// Time for a peer to read the end of a stream.
 const FAREWELL: Duration = Duration::from_secs(1);
 
@@ -87,6 +90,21 @@ impl Context {
             }
             let _either = time::timeout(PROBE_INTERVAL, members.changed()).await;
         }
+    }
+
+    /// Warns for as long as `peer`, which this member reaches, has not called since this start. The
+    /// calls fail at the peer, so this member would lack a leader without naming any cause.
+    async fn warn_until_called(&self, peer: u64) -> Infallible {
+        time::sleep(CALL_BACK_TIME).await;
+        while !self.directory.has_called(peer) {
+            warn!(self.logger, "no stream from a peer that this member reaches";
+                "peer" => peer,
+                "own-url" => self.directory.own_url(),
+                "remedy" => "check that the peer can call that URL; if this member has moved, \
+                    run `metastore member update`, or start it at its former address");
+            time::sleep(REPEAT_INTERVAL).await;
+        }
+        future::pending().await
     }
 }
 
@@ -170,7 +188,13 @@ impl Lane {
                 self.traffic.streams.inc();
                 self.report(Some(&url));
                 let opened = Instant::now();
-                let ended = self.serve(&url, frames, response).await;
+                let context = Arc::clone(&self.context);
+                let warning = context.warn_until_called(self.peer);
+                let has_heartbeats = self.kind == StreamKind::Messages;
+                let ended = tokio::select! {
+                    ended = self.serve(&url, frames, response) => ended,
+                    never = warning, if has_heartbeats => match never {},
+                };
                 has_lasted = opened.elapsed() >= MIN_PAUSE;
                 self.report(None);
                 self.traffic.streams.dec();

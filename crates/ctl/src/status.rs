@@ -129,7 +129,8 @@ async fn status(client: &mut Client, out: &mut Output) -> Result<()> {
         if leader_serves(client, &rows).await {
             let what =
                 format!("the cluster works, but {} serves no current data", client.endpoint());
-            return Err(Error::failed(what, "let it catch up, or name another with --endpoints"));
+            let remedy = "read its log if it does not catch up, or name another with --endpoints";
+            return Err(Error::failed(what, remedy));
         }
         let remedy = "start the members that are down, or check the network between them";
         return Err(Error::failed(format!("there is no working majority ({up})"), remedy));

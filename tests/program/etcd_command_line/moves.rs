@@ -243,6 +243,25 @@ async fn flags_are_announced_only_if_they_have_changed_and_the_member_moves() {
 }
 
 #[tokio::test]
+async fn a_member_that_moves_before_the_list_names_the_cause_and_its_advice_works() {
+    const WARNING: &str = "no stream from a peer";
+    let site = Site::new();
+    let [mover, _second, _third] = start_three(&site).await;
+    let members = site.members(0).await;
+    mover.terminate().await;
+    let moved = new_url();
+    let _mover = start_at(&site, 0, &moved);
+    site.logged(0, WARNING).await;
+    let log = site.log(0);
+    let warning = log.lines().find(|line| line.contains(WARNING)).expect("it is logged");
+    assert!(warning.contains(&site.peer_url(0)) && warning.contains("member update"), "{warning}");
+    assert!(!site.log(1).contains(WARNING), "the others call each other");
+
+    update(&site, 1, json!({"ID": members[0]["ID"], "peerURLs": [moved]})).await;
+    until_writable(&site, 0).await;
+}
+
+#[tokio::test]
 async fn a_copy_does_not_take_the_older_list_of_a_peer_for_a_move() {
     let site = Site::new();
     let [mover, absent, witness] = start_three(&site).await;
