@@ -58,7 +58,10 @@ pub struct Error {
 const REMEDIES: &[(&str, &str)] = &[
     ("member is not ready", "wait for it, or name another member with --endpoints"),
     ("supported for learner", "name a voter with --endpoints"),
-    ("no leader", "see why with `metastore status`; `metastore get --stale` needs no leader"),
+    (
+        "no leader",
+        "see why with `metastore status`; `metastore get --stale` needs none, once the member has joined",
+    ),
     ("read-only", "`metastore follow status` shows the role of the cluster"),
     ("standby", "`metastore follow status` shows the role of the cluster"),
     ("has been compacted", "name a later revision; `metastore log` shows the history that is left"),
