@@ -1,6 +1,6 @@
 //! Handlers of the requests that transfer a snapshot.
 
-use std::{convert::Infallible, io, sync::Arc};
+use std::{convert::Infallible, io, sync::Arc, time::Duration};
 
 use axum::{
     body::Body,
@@ -10,10 +10,17 @@ use axum::{
 };
 use futures_util::{StreamExt as _, stream};
 use slog::warn;
-use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio::{
+    sync::{OwnedSemaphorePermit, mpsc},
+    time::timeout,
+};
 
 use super::{Refusal, Server, ServerState};
 use crate::transport::snapshot::{self, Extent};
+
+/// Time for which a request waits for the end of another transfer. That of a former leader is just being
+/// dropped when the next leader's arrives, and a refusal reaches a sender only after much of its body.
+const TURN_WAIT: Duration = Duration::from_secs(5);
 
 pub(super) async fn receive_whole(
     State(server): ServerState,
@@ -35,7 +42,7 @@ pub(super) async fn list_kept(
     headers: HeaderMap,
 ) -> Result<Body, Refusal> {
     server.admit(&headers)?;
-    let turn = take_turn(&server)?;
+    let turn = take_turn(&server).await?;
     let (lines, mut list) = mpsc::channel(1);
     tokio::task::spawn_blocking(move || {
         let offer = |line| lines.blocking_send(Ok::<_, Infallible>(line)).is_ok();
@@ -48,9 +55,10 @@ pub(super) async fn list_kept(
 }
 
 /// Returns the right to use the directory of the transfers.
-fn take_turn(server: &Server) -> Result<OwnedSemaphorePermit, Refusal> {
-    let busy = |_| Refusal::new(StatusCode::CONFLICT, "another snapshot is being received");
-    Arc::clone(&server.receiving).try_acquire_owned().map_err(busy)
+async fn take_turn(server: &Server) -> Result<OwnedSemaphorePermit, Refusal> {
+    let turn = timeout(TURN_WAIT, Arc::clone(&server.receiving).acquire_owned()).await;
+    let busy = || Refusal::new(StatusCode::CONFLICT, "another snapshot is being received");
+    turn.ok().and_then(Result::ok).ok_or_else(busy)
 }
 
 async fn receive(
@@ -59,12 +67,12 @@ async fn receive(
     request: Request,
 ) -> Result<Response, Refusal> {
     let (caller, joined) = server.admit(request.headers())?;
-    let turn = take_turn(&server)?;
     let from = caller.from;
     // Raft ignores the snapshot of an earlier term, and a leader that fell silent must not keep the
     // next one from sending its own.
     let body = request.into_body().into_data_stream().take_until(joined.directory.end_of_term());
     let body = Body::from_stream(body).into_data_stream();
+    let turn = take_turn(&server).await?;
     let to = joined.directory.identity().member_id;
     let receiver = Arc::clone(&server);
     // Needs a task of its own. Otherwise a caller that disconnects could stop it between a failure

@@ -312,8 +312,12 @@ async fn the_transfer_of_a_silent_leader_ends_with_its_term() {
         }
     };
     timeout(TIMEOUT, begun).await.expect("the transfer begins");
+    // A request that comes before the end of that transfer is not refused.
+    let mut early = tokio::spawn(two.post("/raft/snapshot/kept", 1).send());
+    assert!(timeout(TIMING.heartbeat, &mut early).await.is_err(), "it waits for its turn");
     let next_term = DurableState { term: 4, ..DurableState::default() };
     two.directory.set_durable_states(next_term, Arc::default());
     let _refused = timeout(TIMEOUT, silent).await.expect("the transfer ends");
+    assert_eq!(early.await.expect("no panic").expect("an answer").status(), StatusCode::OK);
     send(&one, &two, image().path()).await.expect("the next one is taken");
 }
