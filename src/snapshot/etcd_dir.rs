@@ -182,7 +182,7 @@ impl EtcdDir {
         let (reader, contents) = contents(&self.database).map_err(|fatal| {
             Fatal::new(fatal.what, format!("check the disk, keep this directory, and {SEE_MANUAL}"))
         })?;
-        // Such a log would hide unapplied writes, and would lower the term.
+        // Such a log would hide unapplied writes.
         if self.wal.last < contents.applied_index {
             let what = format!(
                 "etcd's log (WAL) ends at index {}, but {} has applied {}",

@@ -161,8 +161,7 @@ pub fn found_imported<T>(
 
 /// Like [`found_imported`], for a member of etcd that has run and has reached the term `term`.
 ///
-/// The first leader's term is above that of a majority. One of those has voted for etcd's last
-/// leader, or for a later candidate, so clients never see the term fall under this cluster id.
+/// The term goes on as after a restore, because an earlier import may have served under this cluster id.
 ///
 /// # Errors
 /// As [`found_imported`].
@@ -210,15 +209,13 @@ fn found_with_data<T>(
         incarnation: rand::random_range(1..u64::MAX),
     };
     let log = found_log(&data_dir, &raft, &identity, &name)?;
-    let term = etcd_term.unwrap_or_else(|| term_after_break(log.hard_state.term));
-    if term > log.hard_state.term {
-        let hard_state = Some(HardState { term, ..log.hard_state.clone() });
-        LogWriter::new(raft, &log).write(&[Persist {
-            hard_state,
-            sync: true,
-            ..Persist::default()
-        }])?;
-    }
+    let term = term_after_break(log.hard_state.term.max(etcd_term.unwrap_or_default()));
+    let hard_state = Some(HardState { term, ..log.hard_state.clone() });
+    LogWriter::new(raft, &log).write(&[Persist {
+        hard_state,
+        sync: true,
+        ..Persist::default()
+    }])?;
     store_member_id(dir, id)?;
     Ok(filled)
 }

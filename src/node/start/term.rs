@@ -1,4 +1,4 @@
-//! The term with which a forced or restored cluster goes on under its former cluster id.
+//! The term with which a forced, restored or imported cluster goes on under its former cluster id.
 //!
 //! Clients such as Patroni refuse a cluster whose term falls. But the members that had the highest
 //! term are gone, and they may have been forced or restored themselves. Only the time is common to

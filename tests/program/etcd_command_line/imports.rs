@@ -120,6 +120,31 @@ async fn members_with_their_own_salts_agree_on_one_hash_and_keep_their_term() {
 }
 
 #[tokio::test]
+async fn a_repeated_import_does_not_lower_the_term() {
+    let Some(_) = installed(&["etcd"]) else { return };
+    let site = Site::new();
+    let pair = [0, 1];
+    let etcds = start_etcds(&site, &pair).await;
+    stop_and_import(&site, &pair, etcds, "").await;
+    let term_of_start = async || {
+        let _running = pair.map(|member| start_imported(&site, member));
+        site.ready(0).await;
+        let status = site.endpoint(0).try_status().await.expect("a status");
+        status["term"].as_u64().expect("a term")
+    };
+    // Each start has an election, so the first import gets ahead of any new one.
+    let mut served_term = 0;
+    for _ in 0..5 {
+        served_term = term_of_start().await;
+    }
+    for member in pair {
+        fs::remove_dir_all(site.place.path(&format!("new-{member}"))).expect("wipe the import");
+        site.snapshot(&format!("import m{member}.etcd --data-dir new-{member}")).expect("import");
+    }
+    assert!(term_of_start().await > served_term);
+}
+
+#[tokio::test]
 async fn members_of_before_a_restore_stay_dead_and_absent_ones_stay_members() {
     let Some(_) = installed(&["etcd"]) else { return };
     let (former, site) = (Site::new(), Site::new());
