@@ -83,10 +83,10 @@ impl Lifecycle {
             if let Some(rival) = rivals.clone().next().filter(|_| own.is_blank_founding()) {
                 self.withdraw(advice::cluster_without_quorum(self.options.id, rival), effects);
             }
-            // The member stays up: after a restart it would found as soon as the etcds are stopped.
-            let etcd = self.etcd_of_cluster(founders, survey);
-            if let Some(etcd) = etcd.filter(|_| own.is_blank_founding()) {
-                self.withdraw(advice::empty_beside_etcd(self.options.id, etcd), effects);
+            // The member stays up: after a restart it would found as soon as that cluster is stopped.
+            let earlier = self.earlier_cluster(founders, survey);
+            if let Some(peer) = earlier.filter(|_| own.is_blank_founding()) {
+                self.withdraw(advice::empty_beside(self.options.id, peer), effects);
             }
         }
         if self.withdrawal.is_some() {
@@ -137,14 +137,28 @@ impl Lifecycle {
             && hello.incarnation == self.bootstrap.agreement().incarnation
     }
 
-    /// Returns a real etcd with the founders' cluster id. Flags that list a grown cluster give another
-    /// id, so an etcd also counts if it and this member list each other.
-    fn etcd_of_cluster<'a>(&self, founders: &Members, survey: &'a Survey) -> Option<&'a Report> {
-        let own_urls = self.own_urls();
-        let listed = entries(&founders.members).filter_map(|entry| survey.answer(&entry.url)?.ok());
-        let mutual =
-            listed.filter(|peer| peer.listed_urls().iter().any(|url| own_urls.contains(url)));
-        survey.running(Some(founders.cluster_id)).chain(mutual).find(|peer| peer.is_etcd())
+    /// Returns a real etcd, or a member under another cluster id, whose cluster may be that of these
+    /// founders. Flags that have followed a move or a replacement derive another id, as does another token.
+    fn earlier_cluster<'a>(&self, founders: &Members, survey: &'a Survey) -> Option<&'a Report> {
+        let own_urls = BTreeSet::from_iter(self.own_urls());
+        let urls = entries(&founders.members).map(|entry| entry.url);
+        let other_urls = BTreeSet::from_iter(urls.filter(|url| !own_urls.contains(url)));
+        let is_earlier = |(url, peer): &(&String, &Report)| {
+            let listed = peer.listed_urls();
+            let is_at_founder = other_urls.contains(*url);
+            // One machine in common is too little: it may be a dead member's, and have a new use.
+            let shares_founders = !listed.is_disjoint(&own_urls)
+                && (is_at_founder || !listed.is_disjoint(&other_urls));
+            let has_same_id = peer.hello.cluster_id == founders.cluster_id;
+            if peer.is_etcd() {
+                return has_same_id || shares_founders;
+            }
+            // A restore or a force may have left a cluster that lists no other founder.
+            let is_recovered = is_at_founder && !peer.is_blank_founding();
+            !has_same_id && (shares_founders || is_recovered) && !mutant!(FoundBesideOtherId)
+        };
+        let mut running = survey.reports().filter(|(_, peer)| peer.hello.cluster_id != 0);
+        running.find(is_earlier).map(|(_, peer)| peer)
     }
 
     /// Takes the next steps of the [`Bootstrap`](super::bootstrap::Bootstrap).

@@ -7,6 +7,7 @@
 mod actions;
 mod admission;
 mod beside_etcd;
+mod changed_flags;
 mod healing;
 mod listings;
 mod misplaced;

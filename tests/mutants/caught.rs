@@ -105,6 +105,7 @@ enum Check {
     Lifecycle,
     OlderCopies,
     BesideEtcd,
+    ChangedFlags,
     OneWay,
     OverlappingForces,
     Listings,
@@ -125,11 +126,12 @@ enum Check {
 }
 
 impl Check {
-    const ALL: [Self; 21] = [
+    const ALL: [Self; 22] = [
         Self::Simulator,
         Self::Lifecycle,
         Self::OlderCopies,
         Self::BesideEtcd,
+        Self::ChangedFlags,
         Self::OneWay,
         Self::OverlappingForces,
         Self::Listings,
@@ -156,6 +158,7 @@ impl Check {
             Self::Lifecycle => "lifecycle::the_rules_hold_in_every_order_of_actions_for_three",
             Self::OlderCopies => "lifecycle::older_copies::",
             Self::BesideEtcd => "lifecycle::beside_etcd::the_rules_hold_for_every_mix_with",
+            Self::ChangedFlags => "lifecycle::changed_flags::",
             Self::OneWay => "lifecycle::one_way::a_forced_side_",
             Self::OverlappingForces => "lifecycle::overlapping_forces::one_force_keeps",
             Self::Listings => "lifecycle::listings::",
@@ -182,6 +185,7 @@ impl Check {
             Self::Lifecycle => "lifecycle",
             Self::OlderCopies => "older_copies",
             Self::BesideEtcd => "beside_etcd",
+            Self::ChangedFlags => "changed_flags",
             Self::OneWay => "one_way",
             Self::OverlappingForces => "overlapping_forces",
             Self::Listings => "listings",
@@ -231,6 +235,7 @@ impl Check {
             | Mutant::DisownBinding => Self::Lifecycle,
             Mutant::IgnoreOtherHistory | Mutant::DeleteOnlyCopy => Self::OlderCopies,
             Mutant::IgnoreEtcd => Self::BesideEtcd,
+            Mutant::FoundBesideOtherId => Self::ChangedFlags,
             Mutant::NotifyWithoutQuorum | Mutant::NameNoRival => Self::OneWay,
             Mutant::OvertakeLowerClaim => Self::OverlappingForces,
             Mutant::TakeIdFromLeftover

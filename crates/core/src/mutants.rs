@@ -160,6 +160,8 @@ mutants! {
     IgnoreOtherHistory,
     /// A real etcd with the same cluster id never counts as a rival.
     IgnoreEtcd,
+    /// Empty founders ignore a cluster that lists them if its id is not the one from their flags.
+    FoundBesideOtherId,
     /// A side without a quorum notifies its rivals.
     NotifyWithoutQuorum,
     /// A member in doubt does not name its rival to the others of its side.

@@ -434,3 +434,21 @@ async fn only_one_of_two_forces_at_once_keeps_the_cluster_id() {
     let ids = [cluster_id(0).await, cluster_id(1).await];
     assert!(ids.contains(&former_id) && ids[0] != ids[1], "{former_id} became {ids:?}");
 }
+
+#[tokio::test]
+async fn wiped_founders_with_another_cluster_id_found_nothing_beside_a_survivor() {
+    let site = Site::new();
+    let [_survivor, second, third] = found(&site, [0, 1, 2], "old").await;
+    drop((second, third));
+    // Another token changes the id, as a list that has followed a move does.
+    let flags = [&site.cluster(3), "--initial-cluster-token=other"];
+    let _wiped = [1, 2].map(|member| {
+        wipe(&site, member);
+        site.start(member, &flags)
+    });
+    for member in [1, 2] {
+        site.logged(member, &format!("{} runs in cluster", site.peer_url(0))).await;
+        assert_eq!(site.endpoint(member).readyz().await, Some(503));
+    }
+    assert_eq!(stale_value(&site, 0).await, "old");
+}

@@ -1,0 +1,96 @@
+//! Wiped founders whose flags derive another cluster id than their cluster has: the flags have followed
+//! a move or a replacement, or a restore was given another token.
+
+use metastore::{
+    lifecycle::Plan,
+    proto::{Member, Members},
+};
+
+use super::{
+    Action, World, empty, grown,
+    misplaced::apply,
+    traced,
+    world::{Disk, listed, url},
+};
+
+/// Stops and wipes `machines`, and gives them the flags of a new cluster on `listed_machines`.
+fn change_flags(world: &mut World, machines: &[usize], listed_machines: &[usize]) {
+    let id = |at: usize| 10 + at as u64;
+    let founder = |at: &usize| Member { id: id(*at), peer_url: url(*at), ..Member::default() };
+    let members = listed_machines.iter().map(founder).collect();
+    let cluster_id = 10 + listed_machines.len() as u64;
+    let founders = Members { cluster_id, members, ..Members::default() };
+    for at in machines {
+        let machine = &mut world.machines[*at];
+        machine.process = None;
+        machine.disk = Disk::default();
+        machine.flags.id = id(*at);
+        machine.flags.listed = listed(&founders);
+        machine.flags.plan = Plan::Majority(founders.clone());
+    }
+}
+
+/// Wipes founders and stops other members. The wiped ones must found a cluster only without any witness.
+fn try_loss(mut world: World, wiped: &[usize], down: &[usize]) {
+    change_flags(&mut world, wiped, &[0, 1, 2]);
+    down.iter().for_each(|at| assert!(world.act(Action::Stop, *at)));
+    let witnesses = Vec::from_iter(world.all().filter(|at| world.takes_part(*at)));
+    let served = Vec::from_iter(world.all().filter(|at| world.serves(*at)));
+    wiped.iter().for_each(|at| assert!(world.act(Action::Start, *at)));
+    world.settle();
+    assert!(served.iter().all(|at| world.serves(*at)), "rule 2: wiped members block a quorum");
+
+    // The members remember a witness until their next start, which the message advises.
+    if !witnesses.is_empty() {
+        witnesses.iter().for_each(|at| apply(&mut world, Action::Stop, *at));
+        for at in wiped {
+            assert!(world.data(*at).is_none(), "{at} founds an empty store beside its cluster");
+            assert!(world.lifecycle(*at).doubt().is_some(), "rule 3: {at} names no cause");
+        }
+        world.stop_all();
+        wiped.iter().for_each(|at| apply(&mut world, Action::Start, *at));
+    }
+    assert!(wiped.iter().all(|at| world.serves(*at)), "rule 4: the advice does not work");
+}
+
+#[test]
+fn wiped_founders_found_nothing_while_any_member_of_their_cluster_runs() {
+    for shape in [(3, 3, false), (3, 1, false), (5, 3, false)] {
+        let mut whole = grown(empty(shape));
+        whole.caller_wait = 2;
+        for wiped in [&[0, 1][..], &[0, 2], &[1, 2], &[0, 1, 2]] {
+            // Each bit of the number says whether a machine is down.
+            for number in 0..1 << whole.machines.len() {
+                let down = Vec::from_iter(whole.all().filter(|at| (number >> at) & 1 == 1));
+                if down.iter().all(|at| !wiped.contains(at)) {
+                    traced(|trace| {
+                        trace.borrow_mut().push(format!("{shape:?} wiped {wiped:?} down {down:?}"));
+                        try_loss(whole.clone(), wiped, &down);
+                    });
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn a_cluster_of_one_at_a_founders_url_blocks_the_others_unless_it_was_founded_empty() {
+    for is_restored in [true, false] {
+        let mut world = empty((3, 1, false));
+        apply(&mut world, if is_restored { Action::Restore } else { Action::Start }, 0);
+        change_flags(&mut world, &[1, 2], &[0, 1, 2]);
+        (1..3).for_each(|at| apply(&mut world, Action::Start, at));
+        assert!(world.serves(0));
+        assert_eq!(world.serves(1), !is_restored);
+    }
+}
+
+#[test]
+fn the_machine_of_one_dead_member_can_found_another_cluster() {
+    let mut world = grown(empty((3, 3, false)));
+    world.caller_wait = 2;
+    world.machines.push(world.machines[2].clone());
+    change_flags(&mut world, &[2, 3], &[2, 3]);
+    (2..4).for_each(|at| apply(&mut world, Action::Start, at));
+    assert!(world.all().all(|at| world.serves(at)));
+}
