@@ -113,7 +113,7 @@ pub(super) fn empty_beside(id: u64, peer: &Report) -> String {
     }
     format!(
         "cluster ID mismatch: {} runs in cluster {}, which may be this member's; keep its data; if \
-         this member has never run, correct --initial-cluster, its token or its state; otherwise \
+         this member has never run, correct --initial-cluster or its state; otherwise \
          {REPLACE}; if that cluster has no quorum, first start its members or recover from one \
          ({RECOVER}); to found an empty cluster instead, stop it and start this member again",
         place(peer),

@@ -84,7 +84,8 @@ impl Lifecycle {
                 self.withdraw(advice::cluster_without_quorum(self.options.id, rival), effects);
             }
             // The member stays up: after a restart it would found as soon as that cluster is stopped.
-            let earlier = self.earlier_cluster(founders, survey);
+            let etcd = self.etcd_of_cluster(founders, survey);
+            let earlier = etcd.or_else(|| self.cluster_with_other_id(founders, survey));
             if let Some(peer) = earlier.filter(|_| own.is_blank_founding()) {
                 self.withdraw(advice::empty_beside(self.options.id, peer), effects);
             }
@@ -137,28 +138,39 @@ impl Lifecycle {
             && hello.incarnation == self.bootstrap.agreement().incarnation
     }
 
-    /// Returns a real etcd, or a member under another cluster id, whose cluster may be that of these
-    /// founders. Flags that have followed a move or a replacement derive another id, as does another token.
-    fn earlier_cluster<'a>(&self, founders: &Members, survey: &'a Survey) -> Option<&'a Report> {
-        let own_urls = BTreeSet::from_iter(self.own_urls());
-        let urls = entries(&founders.members).map(|entry| entry.url);
-        let other_urls = BTreeSet::from_iter(urls.filter(|url| !own_urls.contains(url)));
-        let is_earlier = |(url, peer): &(&String, &Report)| {
-            let listed = peer.listed_urls();
-            let is_at_founder = other_urls.contains(*url);
-            // One machine in common is too little: it may be a dead member's, and have a new use.
-            let shares_founders = !listed.is_disjoint(&own_urls)
-                && (is_at_founder || !listed.is_disjoint(&other_urls));
-            let has_same_id = peer.hello.cluster_id == founders.cluster_id;
-            if peer.is_etcd() {
-                return has_same_id || shares_founders;
-            }
-            // A restore or a force may have left a cluster that lists no other founder.
-            let is_recovered = is_at_founder && !peer.is_blank_founding();
-            !has_same_id && (shares_founders || is_recovered) && !mutant!(FoundBesideOtherId)
+    /// Returns a real etcd with the founders' cluster id. Flags that list a grown cluster give another
+    /// id, so an etcd also counts if it and this member list each other.
+    fn etcd_of_cluster<'a>(&self, founders: &Members, survey: &'a Survey) -> Option<&'a Report> {
+        let own_urls = self.own_urls();
+        let listed = entries(&founders.members).filter_map(|entry| survey.answer(&entry.url)?.ok());
+        let mutual =
+            listed.filter(|peer| peer.listed_urls().iter().any(|url| own_urls.contains(url)));
+        survey.running(Some(founders.cluster_id)).chain(mutual).find(|peer| peer.is_etcd())
+    }
+
+    /// Returns a member of the founders' cluster that runs under another cluster id, as it does once the
+    /// flags have followed a move or a replacement. The ids of the unchanged members still tell. Another
+    /// token changes those too, and so asks for a new cluster, as in etcd.
+    fn cluster_with_other_id<'a>(
+        &self,
+        founders: &Members,
+        survey: &'a Survey,
+    ) -> Option<&'a Report> {
+        // This member's own id is too little: a dead member's machine may have a new use.
+        let others =
+            Vec::from_iter(entries(&founders.members).filter(|it| it.id != self.options.id));
+        let is_of_founders = |url: &String, peer: &Report| match peer.members().members.as_slice() {
+            // A restored cluster of one has a new member id, so its URL counts. An empty founding
+            // there is more likely a founder with wrong flags.
+            [_] => others.iter().any(|it| it.url == *url) && !peer.is_blank_founding(),
+            members => members.iter().any(|member| others.iter().any(|it| it.id == member.id)),
         };
-        let mut running = survey.reports().filter(|(_, peer)| peer.hello.cluster_id != 0);
-        running.find(is_earlier).map(|(_, peer)| peer)
+        survey.reports().find_map(|(url, _)| {
+            let peer = survey.running_at(url)?;
+            let has_other_id = peer.hello.cluster_id != founders.cluster_id;
+            (has_other_id && is_of_founders(url, peer) && !mutant!(FoundBesideOtherId))
+                .then_some(peer)
+        })
     }
 
     /// Takes the next steps of the [`Bootstrap`](super::bootstrap::Bootstrap).

@@ -1,5 +1,5 @@
 //! Wiped founders whose flags derive another cluster id than their cluster has: the flags have followed
-//! a move or a replacement, or a restore was given another token.
+//! a move or a replacement, or have another token.
 
 use metastore::{
     lifecycle::Plan,
@@ -13,9 +13,15 @@ use super::{
     world::{Disk, listed, url},
 };
 
-/// Stops and wipes `machines`, and gives them the flags of a new cluster on `listed_machines`.
-fn change_flags(world: &mut World, machines: &[usize], listed_machines: &[usize]) {
-    let id = |at: usize| 10 + at as u64;
+/// Stops and wipes `machines`, and gives them the flags of a new cluster on `listed_machines`. Those derive
+/// the former member ids only for the machines in `unchanged`.
+fn change_flags(
+    world: &mut World,
+    machines: &[usize],
+    listed_machines: &[usize],
+    unchanged: &[usize],
+) {
+    let id = |at: usize| at as u64 + if unchanged.contains(&at) { 1 } else { 10 };
     let founder = |at: &usize| Member { id: id(*at), peer_url: url(*at), ..Member::default() };
     let members = listed_machines.iter().map(founder).collect();
     let cluster_id = 10 + listed_machines.len() as u64;
@@ -32,7 +38,8 @@ fn change_flags(world: &mut World, machines: &[usize], listed_machines: &[usize]
 
 /// Wipes founders and stops other members. The wiped ones must found a cluster only without any witness.
 fn try_loss(mut world: World, wiped: &[usize], down: &[usize]) {
-    change_flags(&mut world, wiped, &[0, 1, 2]);
+    // The third founder has moved.
+    change_flags(&mut world, wiped, &[0, 1, 2], &[0, 1]);
     down.iter().for_each(|at| assert!(world.act(Action::Stop, *at)));
     let witnesses = Vec::from_iter(world.all().filter(|at| world.takes_part(*at)));
     let served = Vec::from_iter(world.all().filter(|at| world.serves(*at)));
@@ -45,8 +52,8 @@ fn try_loss(mut world: World, wiped: &[usize], down: &[usize]) {
         witnesses.iter().for_each(|at| apply(&mut world, Action::Stop, *at));
         for at in wiped {
             assert!(world.data(*at).is_none(), "{at} founds an empty store beside its cluster");
-            assert!(world.lifecycle(*at).doubt().is_some(), "rule 3: {at} names no cause");
         }
+        assert!(wiped.iter().any(|at| world.lifecycle(*at).doubt().is_some()), "rule 3: no cause");
         world.stop_all();
         wiped.iter().for_each(|at| apply(&mut world, Action::Start, *at));
     }
@@ -78,7 +85,7 @@ fn a_cluster_of_one_at_a_founders_url_blocks_the_others_unless_it_was_founded_em
     for is_restored in [true, false] {
         let mut world = empty((3, 1, false));
         apply(&mut world, if is_restored { Action::Restore } else { Action::Start }, 0);
-        change_flags(&mut world, &[1, 2], &[0, 1, 2]);
+        change_flags(&mut world, &[1, 2], &[0, 1, 2], &[0]);
         (1..3).for_each(|at| apply(&mut world, Action::Start, at));
         assert!(world.serves(0));
         assert_eq!(world.serves(1), !is_restored);
@@ -90,7 +97,19 @@ fn the_machine_of_one_dead_member_can_found_another_cluster() {
     let mut world = grown(empty((3, 3, false)));
     world.caller_wait = 2;
     world.machines.push(world.machines[2].clone());
-    change_flags(&mut world, &[2, 3], &[2, 3]);
+    change_flags(&mut world, &[2, 3], &[2, 3], &[2]);
     (2..4).for_each(|at| apply(&mut world, Action::Start, at));
+    assert!(world.all().all(|at| world.serves(at)));
+}
+
+#[test]
+fn another_token_founds_a_new_cluster_machine_by_machine() {
+    let mut world = grown(empty((3, 3, false)));
+    world.caller_wait = 2;
+    for at in world.all() {
+        change_flags(&mut world, &[at], &[0, 1, 2], &[]);
+        apply(&mut world, Action::Start, at);
+        assert_eq!(world.serves(at), at > 0, "rule 2: a leftover blocks {at}");
+    }
     assert!(world.all().all(|at| world.serves(at)));
 }

@@ -160,7 +160,7 @@ mutants! {
     IgnoreOtherHistory,
     /// A real etcd with the same cluster id never counts as a rival.
     IgnoreEtcd,
-    /// Empty founders ignore a cluster that lists them if its id is not the one from their flags.
+    /// Empty founders ignore their cluster if its id is not the one from their flags.
     FoundBesideOtherId,
     /// A side without a quorum notifies its rivals.
     NotifyWithoutQuorum,

@@ -440,13 +440,11 @@ async fn wiped_founders_with_another_cluster_id_found_nothing_beside_a_survivor(
     let site = Site::new();
     let [_survivor, second, third] = found(&site, [0, 1, 2], "old").await;
     drop((second, third));
-    // Another token changes the id, as a list that has followed a move does.
-    let flags = [&site.cluster(3), "--initial-cluster-token=other"];
-    let _wiped = [1, 2].map(|member| {
-        wipe(&site, member);
-        site.start(member, &flags)
-    });
-    for member in [1, 2] {
+    wipe(&site, 1);
+    // A new machine has taken the third one's place in the flags.
+    let list = format!("{},m3={}", site.cluster(2), site.peer_url(3));
+    let _empty = [1, 3].map(|member| site.start(member, &[&list]));
+    for member in [1, 3] {
         site.logged(member, &format!("{} runs in cluster", site.peer_url(0))).await;
         assert_eq!(site.endpoint(member).readyz().await, Some(503));
     }
