@@ -256,6 +256,9 @@ async fn a_member_that_moves_before_the_list_names_the_cause_and_its_advice_work
     let warning = log.lines().find(|line| line.contains(WARNING)).expect("it is logged");
     assert!(warning.contains(&site.peer_url(0)) && warning.contains("member update"), "{warning}");
     assert!(!site.log(1).contains(WARNING), "the others call each other");
+    let status = format!("status --timeout 1s --endpoints {}", site.client_url(0));
+    let failure = site.tool(env!("CARGO_BIN_EXE_metastore"), &status).expect_err("it is cut off");
+    assert!(failure.contains("serves no current data; read its log"), "{failure}");
 
     update(&site, 1, json!({"ID": members[0]["ID"], "peerURLs": [moved]})).await;
     until_writable(&site, 0).await;

@@ -170,6 +170,7 @@ async fn commands_move_on_until_the_majority_is_lost() {
     assert!(lock.ends(5).1.contains("the lock was lost"));
     sh.until("$M get k --timeout 1s 2>&1 | grep 'has no leader'").await;
     sh.fails("$M put k never --timeout 2s", 1, "has no leader");
+    sh.fails("$M get k --timeout 1s", 1, "`metastore get --stale` needs none");
     sh.fails("$M status", 1, "no working majority (1 of 3");
     assert_eq!(sh.ok("$M get k --stale"), "c");
 }
