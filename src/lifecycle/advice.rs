@@ -106,11 +106,7 @@ pub(super) fn cluster_without_quorum(id: u64, witness: &Report) -> String {
     )
 }
 
-/// Explains why an empty founder waits beside a real etcd, or beside a cluster with another id.
-pub(super) fn empty_beside(id: u64, peer: &Report) -> String {
-    if peer.is_etcd() {
-        return empty_beside_etcd(id, peer);
-    }
+pub(super) fn empty_beside_other_id(peer: &Report) -> String {
     format!(
         "cluster ID mismatch: {} runs in cluster {}, which may be this member's; keep its data; if \
          this member has never run, correct --initial-cluster or its state; otherwise \
@@ -121,7 +117,7 @@ pub(super) fn empty_beside(id: u64, peer: &Report) -> String {
     )
 }
 
-fn empty_beside_etcd(id: u64, etcd: &Report) -> String {
+pub(super) fn empty_beside_etcd(id: u64, etcd: &Report) -> String {
     format!(
         "member {} has already been bootstrapped: {} is a real etcd of its cluster; stop all \
          members, keep their data, and import each into a new directory with `metastore snapshot \

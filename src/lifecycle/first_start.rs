@@ -80,14 +80,8 @@ impl Lifecycle {
                 ));
             }
             // A restore is meant to replace a cluster. An empty disk may be an accident.
-            if let Some(rival) = rivals.clone().next().filter(|_| own.is_blank_founding()) {
-                self.withdraw(advice::cluster_without_quorum(self.options.id, rival), effects);
-            }
-            // The member stays up: after a restart it would found as soon as that cluster is stopped.
-            let etcd = self.etcd_of_cluster(founders, survey);
-            let earlier = etcd.or_else(|| self.cluster_with_other_id(founders, survey));
-            if let Some(peer) = earlier.filter(|_| own.is_blank_founding()) {
-                self.withdraw(advice::empty_beside(self.options.id, peer), effects);
+            if own.is_blank_founding() {
+                self.withdraw_beside_cluster(founders, rivals.clone().next(), survey, effects);
             }
         }
         if self.withdrawal.is_some() {
@@ -138,6 +132,25 @@ impl Lifecycle {
             && hello.incarnation == self.bootstrap.agreement().incarnation
     }
 
+    /// Withdraws an empty founder that sees its earlier cluster: as `rival`, as a real etcd, or under
+    /// another id. It stays up, because after a restart it would found as soon as that cluster is stopped.
+    fn withdraw_beside_cluster(
+        &mut self,
+        founders: &Members,
+        rival: Option<&Report>,
+        survey: &Survey,
+        effects: &mut Vec<Effect>,
+    ) {
+        let id = self.options.id;
+        if let Some(rival) = rival {
+            self.withdraw(advice::cluster_without_quorum(id, rival), effects);
+        } else if let Some(etcd) = self.etcd_of_cluster(founders, survey) {
+            self.withdraw(advice::empty_beside_etcd(id, etcd), effects);
+        } else if let Some(peer) = self.cluster_with_other_id(founders, survey) {
+            self.withdraw(advice::empty_beside_other_id(peer), effects);
+        }
+    }
+
     /// Returns a real etcd with the founders' cluster id. Flags that list a grown cluster give another
     /// id, so an etcd also counts if it and this member list each other.
     fn etcd_of_cluster<'a>(&self, founders: &Members, survey: &'a Survey) -> Option<&'a Report> {
@@ -149,8 +162,8 @@ impl Lifecycle {
     }
 
     /// Returns a member of the founders' cluster that runs under another cluster id, as it does once the
-    /// flags have followed a move or a replacement. The ids of the unchanged members still tell. Another
-    /// token changes those too, and so asks for a new cluster, as in etcd.
+    /// flags have followed a move or a replacement. The ids of founders that have not moved still tell.
+    /// Another token changes those too, and so asks for a new cluster, as in etcd.
     fn cluster_with_other_id<'a>(
         &self,
         founders: &Members,
@@ -159,11 +172,18 @@ impl Lifecycle {
         // This member's own id is too little: a dead member's machine may have a new use.
         let others =
             Vec::from_iter(entries(&founders.members).filter(|it| it.id != self.options.id));
-        let is_of_founders = |url: &String, peer: &Report| match peer.members().members.as_slice() {
-            // A restored cluster of one has a new member id, so its URL counts. An empty founding
-            // there is more likely a founder with wrong flags.
-            [_] => others.iter().any(|it| it.url == *url) && !peer.is_blank_founding(),
-            members => members.iter().any(|member| others.iter().any(|it| it.id == member.id)),
+        let is_founder = |id: &u64| others.iter().any(|other| other.id == *id);
+        let is_of_founders = |url: &String, peer: &Report| {
+            let Members { members, removed_ids, .. } = peer.members();
+            let is_at_founder = others.iter().any(|other| other.url == *url);
+            if members.len() == 1 {
+                // A restored cluster of one has a new member id, so its URL counts. An empty founding
+                // there is more likely a founder with wrong flags.
+                return is_at_founder && !peer.is_blank_founding();
+            }
+            // A cluster that only calls may have removed these founders to free their machines.
+            members.iter().any(|member| is_founder(&member.id))
+                || (is_at_founder && removed_ids.iter().any(is_founder))
         };
         survey.reports().find_map(|(url, _)| {
             let peer = survey.running_at(url)?;

@@ -197,7 +197,7 @@ impl Lifecycle {
 
     /// Adds a URL to the next survey.
     fn note_caller(&mut self, cluster_id: u64, url: String) {
-        // A member without data cannot know which id its cluster has.
+        // Neither a member that heals nor a founder that waits can know which id its cluster has.
         let is_of_interest =
             self.cluster_id() == Some(cluster_id) || self.heals() || self.founders().is_some();
         if is_of_interest && self.callers.len() < MAX_CONTACTS {

@@ -60,24 +60,46 @@ fn try_loss(mut world: World, wiped: &[usize], down: &[usize]) {
     assert!(wiped.iter().all(|at| world.serves(*at)), "rule 4: the advice does not work");
 }
 
-#[test]
-fn wiped_founders_found_nothing_while_any_member_of_their_cluster_runs() {
-    for shape in [(3, 3, false), (3, 1, false), (5, 3, false)] {
-        let mut whole = grown(empty(shape));
-        whole.caller_wait = 2;
-        for wiped in [&[0, 1][..], &[0, 2], &[1, 2], &[0, 1, 2]] {
-            // Each bit of the number says whether a machine is down.
-            for number in 0..1 << whole.machines.len() {
-                let down = Vec::from_iter(whole.all().filter(|at| (number >> at) & 1 == 1));
-                if down.iter().all(|at| !wiped.contains(at)) {
-                    traced(|trace| {
-                        trace.borrow_mut().push(format!("{shape:?} wiped {wiped:?} down {down:?}"));
-                        try_loss(whole.clone(), wiped, &down);
-                    });
-                }
+/// Wipes each majority of the first three machines, with each set of the other machines down.
+fn try_every_loss(mut whole: World, name: &str) {
+    whole.caller_wait = 2;
+    for wiped in [&[0, 1][..], &[0, 2], &[1, 2], &[0, 1, 2]] {
+        // Each bit of the number says whether a machine is down.
+        for number in 0..1 << whole.machines.len() {
+            let down = Vec::from_iter(whole.all().filter(|at| (number >> at) & 1 == 1));
+            if down.iter().all(|at| !wiped.contains(at)) {
+                traced(|trace| {
+                    trace.borrow_mut().push(format!("{name} wiped {wiped:?} down {down:?}"));
+                    try_loss(whole.clone(), wiped, &down);
+                });
             }
         }
     }
+}
+
+#[test]
+fn wiped_founders_found_nothing_while_any_member_of_their_cluster_runs() {
+    for shape in [(3, 3, false), (3, 1, false), (5, 3, false)] {
+        try_every_loss(grown(empty(shape)), &format!("{shape:?}"));
+    }
+}
+
+#[test]
+fn wiped_members_know_their_cluster_after_its_only_founder_was_replaced() {
+    let mut world = grown(empty((3, 1, false)));
+    apply(&mut world, Action::Remove, 0);
+    apply(&mut world, Action::Add, 0);
+    try_every_loss(world, "replaced");
+}
+
+#[test]
+fn removed_founders_can_found_another_cluster_while_their_former_one_calls() {
+    let mut world = grown(empty((5, 5, false)));
+    world.caller_wait = 2;
+    (3..5).for_each(|at| apply(&mut world, Action::Remove, at));
+    change_flags(&mut world, &[3, 4], &[3, 4], &[3, 4]);
+    (3..5).for_each(|at| apply(&mut world, Action::Start, at));
+    assert!(world.all().all(|at| world.serves(at)));
 }
 
 #[test]

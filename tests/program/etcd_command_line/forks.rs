@@ -10,7 +10,7 @@ use metastore::{
 };
 use raft::eraftpb::{Entry, EntryType};
 use reqwest::Method;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::etcd_command_line::{Running, files::installed, process::eventually, site::Site};
 
@@ -449,4 +449,33 @@ async fn wiped_founders_with_another_cluster_id_found_nothing_beside_a_survivor(
         assert_eq!(site.endpoint(member).readyz().await, Some(503));
     }
     assert_eq!(stale_value(&site, 0).await, "old");
+}
+
+#[tokio::test]
+async fn wiped_members_found_nothing_beside_the_replacement_of_their_only_founder() {
+    let site = Site::new();
+    let founder = site.serve(0, &[LENIENT]).await;
+    let added = [grow(&site, 1).await, grow(&site, 2).await];
+    let founder_id = site.members(0).await[0]["ID"].clone();
+    drop(founder);
+    wipe(&site, 0);
+    // The strict check refuses a change until the other two have been connected for a while.
+    let change = async |method: &str, request| {
+        let accepted = async || {
+            let answer = site.call(1, method, Value::clone(&request)).await;
+            answer["members"].is_array().then_some(())
+        };
+        eventually(method, accepted).await;
+    };
+    change("cluster/member/remove", json!({"ID": founder_id})).await;
+    change("cluster/member/add", json!({"peerURLs": [site.peer_url(0)]})).await;
+    let _survivor = site.serve(0, &[&site.cluster(3), EXISTING]).await;
+
+    drop(added);
+    (1..3).for_each(|member| wipe(&site, member));
+    let _empty = [1, 2].map(|member| site.start(member, &[&site.cluster(3)]));
+    for member in [1, 2] {
+        site.logged(member, &format!("{} runs in cluster", site.peer_url(0))).await;
+        assert_eq!(site.endpoint(member).readyz().await, Some(503));
+    }
 }
