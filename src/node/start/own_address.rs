@@ -229,10 +229,14 @@ impl Parts {
         for url in self.peer_port.get().into_iter().flat_map(|port| &port.socket_urls) {
             running.directory.suggest(self.config.id, url);
         }
-        // Flags that are still those of the first start may lead to a new cluster with the same ids.
+        // Flags that are still those of the first start may lead to a new cluster with the same ids,
+        // so they count only until a peer has called.
         let advertised = &self.config.addresses.advertised_peer_urls;
-        if self.remembered_url().is_none_or(|first| !advertised.contains(&first)) {
-            advertised.iter().for_each(|url| running.directory.suggest(self.config.id, url));
+        match self.remembered_url().filter(|first| advertised.contains(first)) {
+            Some(first) => running.directory.assume_call_at(first),
+            None => {
+                advertised.iter().for_each(|url| running.directory.suggest(self.config.id, url));
+            }
         }
         let former = running.directory.own_url().and_then(|own| {
             stored.former_url(|url| !self.config.addresses.is_same_listener(url, &own))

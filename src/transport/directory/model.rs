@@ -57,6 +57,7 @@ enum Omitted {
     StoredCall,
     StoredFormerUrl,
     StoredSuggestions,
+    FirstUrl,
 }
 
 struct Machine {
@@ -84,10 +85,13 @@ struct World {
     urls: u32,
 }
 
+fn first_url(id: u64) -> String {
+    format!("http://first-{id}:1")
+}
+
 impl World {
     fn new(size: u64, omitted: Omitted) -> Self {
-        let member =
-            |id| Member { id, peer_url: format!("http://first-{id}:1"), ..Member::default() };
+        let member = |id| Member { id, peer_url: first_url(id), ..Member::default() };
         let members = (1..=size).map(member).collect();
         let list = Arc::new(Members { members, ..Members::default() });
         let machine = |member: &Member| Machine {
@@ -206,6 +210,9 @@ impl World {
         machine.listens_at_former_url = former.map(|url| directory.set_former_url(url, false));
         if self.omitted != Omitted::Flags {
             directory.suggest(machine.id, &machine.url_in_flags);
+        }
+        if machine.url_in_flags == first_url(machine.id) && self.omitted != Omitted::FirstUrl {
+            directory.assume_call_at(first_url(machine.id));
         }
         machine.directory = Some(directory);
     }
@@ -398,6 +405,27 @@ fn a_running_quorum_finds_itself_after_any_moves_and_wrong_urls() {
             Vec::from_iter((0..walks).filter_map(|seed| walk(size, seed, Omitted::Nothing)));
         let shortest = failures.iter().min_by_key(|failure| failure.len());
         assert_eq!(shortest, None, "{} walks fail", failures.len());
+    }
+}
+
+/// Lists wrong URLs for the first members, and restarts all without their files, as after an upgrade
+/// from a version that has none. Returns whether all reach each other again.
+fn recovers_without_files(size: usize, mistyped: usize, omitted: Omitted) -> bool {
+    let mut world = World::new(size as u64, omitted);
+    (0..mistyped).for_each(|at| assert!(world.act(Action::Mistype, at)));
+    (0..size).for_each(|at| assert!(world.act(Action::Stop, at)));
+    world.machines.iter_mut().for_each(|machine| machine.file.clear());
+    (0..size).for_each(|at| assert!(world.act(Action::Start, at)));
+    world.lost().is_none()
+}
+
+#[test]
+fn members_without_stored_urls_find_each_other_if_one_is_listed_correctly() {
+    for size in 2..=5 {
+        for mistyped in 1..size {
+            assert!(recovers_without_files(size, mistyped, Omitted::Nothing), "{mistyped}/{size}");
+            assert!(!recovers_without_files(size, mistyped, Omitted::FirstUrl));
+        }
     }
 }
 

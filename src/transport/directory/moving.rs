@@ -41,6 +41,12 @@ impl Directory {
         urls.filter(|url| seen.insert(url.clone())).take(MAX_SUGGESTED).collect()
     }
 
+    /// Takes the URL of this member's first start for that of the last call, if none is recorded.
+    /// Earlier versions record none, and the list may have become wrong while they ran.
+    pub(crate) fn assume_call_at(&self, first_url: String) {
+        self.shared.sources.lock().last_call.get_or_insert(first_url);
+    }
+
     /// Records the URL that this member had before this start, and at which it could listen again.
     /// Returns a receiver that says whether it must do so at present.
     pub(crate) fn set_former_url(

@@ -107,6 +107,29 @@ async fn a_member_with_a_wrong_listed_url_still_tells_its_peers_where_it_listens
 }
 
 #[tokio::test]
+async fn wrong_urls_that_an_earlier_version_has_listed_can_be_taken_back() {
+    let site = Site::new();
+    let running = start_three(&site).await;
+    for member in [1, 2] {
+        list_at(&site, member, &new_url()).await;
+    }
+    for member in 0..3 {
+        until_writable(&site, member).await;
+    }
+    for member in running {
+        member.terminate().await;
+    }
+    for member in 0..3 {
+        let file = site.place.path(&format!("m{member}.etcd/member/metastore/reached-urls"));
+        fs::remove_file(file).expect("a file that earlier versions lack");
+    }
+    let _running = [0, 1, 2].map(|member| site.start(member, &[]));
+    for member in [1, 2] {
+        list_at(&site, member, &site.peer_url(member)).await;
+    }
+}
+
+#[tokio::test]
 async fn a_new_member_reaches_members_whose_listed_urls_are_wrong() {
     let site = Site::new();
     let flags = [&site.cluster(2), LENIENT];
