@@ -107,11 +107,16 @@ pub(super) fn cluster_without_quorum(id: u64, witness: &Report) -> String {
 }
 
 pub(super) fn empty_beside_other_id(peer: &Report) -> String {
+    let by_token = match peer.lineage.has_origin() {
+        true => "give all founders another --initial-cluster-token, or ",
+        false => "",
+    };
     format!(
         "cluster ID mismatch: {} runs in cluster {}, which may be this member's; keep its data; if \
          this member has never run, correct --initial-cluster or its state; otherwise \
          {REPLACE}; if that cluster has no quorum, first start its members or recover from one \
-         ({RECOVER}); to found an empty cluster instead, stop it and start this member again",
+         ({RECOVER}); to found an empty cluster instead, {by_token}stop that cluster and start this \
+         member again",
         place(peer),
         name(peer.hello.cluster_id)
     )

@@ -67,25 +67,24 @@ impl Lifecycle {
 
         // A leftover member is no obstacle to a founder whose own side works.
         let is_awaited = |peer| survey.side_of(peer).all(fits) && survey.has_quorum(peer, None);
-        let rivals = running.clone().filter(|peer| !fits(peer) && !peer.is_etcd());
-        if !running.clone().any(is_awaited) {
-            if let Some(rival) = rivals.clone().find(|rival| survey.has_quorum(rival, None)) {
-                let id = self.options.id;
-                return effects.push(Effect::Refuse(
-                    match rival.lineage.shares_origin(&own.lineage) {
-                        true if rival.has_removed(id) => advice::removed_before(id),
-                        true => advice::already_bootstrapped(id),
-                        false => advice::other_origin(id),
-                    },
-                ));
-            }
+        let mut rivals = running.clone().filter(|peer| !fits(peer) && !peer.is_etcd());
+        if running.clone().any(is_awaited) {
+            self.earlier_cluster.forget();
+        } else if let Some(rival) = rivals.clone().find(|rival| survey.has_quorum(rival, None)) {
+            let id = self.options.id;
+            return effects.push(Effect::Refuse(match rival.lineage.shares_origin(&own.lineage) {
+                true => taken(id, rival),
+                false => advice::other_origin(id),
+            }));
+        } else if own.is_blank_founding() {
             // A restore is meant to replace a cluster. An empty disk may be an accident.
-            if own.is_blank_founding() {
-                self.withdraw_beside_cluster(founders, rivals.clone().next(), survey, effects);
-            }
+            self.note_earlier_cluster(&own, rivals.next(), survey, effects);
         }
         if self.withdrawal.is_some() {
             return;
+        }
+        if let Some(why) = self.earlier_cluster.warning() {
+            return effects.push(Effect::Warn(why.to_owned()));
         }
         let needs_all = self.is_homeless() && !mutant!(FoundWithoutAll);
         if !running.clone().any(fits) {
@@ -132,11 +131,11 @@ impl Lifecycle {
             && hello.incarnation == self.bootstrap.agreement().incarnation
     }
 
-    /// Withdraws an empty founder that sees its earlier cluster: as `rival`, as a real etcd, or under
-    /// another id. It stays up, because after a restart it would found as soon as that cluster is stopped.
-    fn withdraw_beside_cluster(
+    /// Stops an empty founder that sees its earlier cluster: as `rival`, as a real etcd, or under another
+    /// id. It stays up, because after a restart it would found as soon as that cluster is stopped.
+    fn note_earlier_cluster(
         &mut self,
-        founders: &Members,
+        own: &Report,
         rival: Option<&Report>,
         survey: &Survey,
         effects: &mut Vec<Effect>,
@@ -144,11 +143,10 @@ impl Lifecycle {
         let id = self.options.id;
         if let Some(rival) = rival {
             self.withdraw(advice::cluster_without_quorum(id, rival), effects);
-        } else if let Some(etcd) = self.etcd_of_cluster(founders, survey) {
+        } else if let Some(etcd) = self.etcd_of_cluster(own.members(), survey) {
             self.withdraw(advice::empty_beside_etcd(id, etcd), effects);
-        } else if let Some(peer) = self.cluster_with_other_id(founders, survey) {
-            self.withdraw(advice::empty_beside_other_id(peer), effects);
         }
+        self.earlier_cluster.learn(own, survey);
     }
 
     /// Returns a real etcd with the founders' cluster id. Flags that list a grown cluster give another
@@ -159,38 +157,6 @@ impl Lifecycle {
         let mutual =
             listed.filter(|peer| peer.listed_urls().iter().any(|url| own_urls.contains(url)));
         survey.running(Some(founders.cluster_id)).chain(mutual).find(|peer| peer.is_etcd())
-    }
-
-    /// Returns a member of the founders' cluster that runs under another cluster id, as it does once the
-    /// flags have followed a move or a replacement. The ids of founders that have not moved still tell.
-    /// Another token changes those too, and so asks for a new cluster, as in etcd.
-    fn cluster_with_other_id<'a>(
-        &self,
-        founders: &Members,
-        survey: &'a Survey,
-    ) -> Option<&'a Report> {
-        // This member's own id is too little: a dead member's machine may have a new use.
-        let others =
-            Vec::from_iter(entries(&founders.members).filter(|it| it.id != self.options.id));
-        let is_founder = |id: &u64| others.iter().any(|other| other.id == *id);
-        let is_of_founders = |url: &String, peer: &Report| {
-            let Members { members, removed_ids, .. } = peer.members();
-            let is_at_founder = others.iter().any(|other| other.url == *url);
-            if members.len() == 1 {
-                // A restored cluster of one has a new member id, so its URL counts. An empty founding
-                // there is more likely a founder with wrong flags.
-                return is_at_founder && !peer.is_blank_founding();
-            }
-            // A cluster that only calls may have removed these founders to free their machines.
-            members.iter().any(|member| is_founder(&member.id))
-                || (is_at_founder && removed_ids.iter().any(is_founder))
-        };
-        survey.reports().find_map(|(url, _)| {
-            let peer = survey.running_at(url)?;
-            let has_other_id = peer.hello.cluster_id != founders.cluster_id;
-            (has_other_id && is_of_founders(url, peer) && !mutant!(FoundBesideOtherId))
-                .then_some(peer)
-        })
     }
 
     /// Takes the next steps of the [`Bootstrap`](super::bootstrap::Bootstrap).

@@ -127,6 +127,7 @@ impl Lifecycle {
         self.options.plan = Plan::Join;
         // A member without data withdraws only from a founding.
         self.withdrawal = None;
+        self.earlier_cluster.forget();
         if !has_quorum {
             effects.push(Effect::Warn(advice::no_quorum_to_join(witness, survey, self.damage())));
         } else if let Some(rival) = witnesses.iter().find(|peer| !peer.is_on_side_of(witness)) {

@@ -125,6 +125,11 @@ impl Lineage {
         self.0.get(&id).copied()
     }
 
+    /// Returns whether the cluster was founded by a majority, with ids that follow from the flags.
+    pub(super) fn has_origin(&self) -> bool {
+        self.0.contains_key(&ORIGIN)
+    }
+
     pub(super) fn fork(&self) -> u64 {
         self.0.get(&FORK).copied().unwrap_or_default()
     }

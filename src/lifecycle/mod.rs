@@ -40,6 +40,7 @@
 mod admission;
 mod advice;
 mod bootstrap;
+mod earlier_cluster;
 mod first_start;
 mod forcing;
 mod healing;
@@ -71,6 +72,7 @@ pub use listing::{IdSearch, Listing};
 pub use survey::{Report, Survey, Unanswered};
 
 use bootstrap::Bootstrap;
+use earlier_cluster::EarlierCluster;
 use known_peers::KnownPeers;
 use notices::RivalNotice;
 use standing::Rivalry;
@@ -106,6 +108,8 @@ pub struct Lifecycle {
     /// Reason why this member takes no part for the rest of this start. Its cause need not stay in
     /// sight: the only witness of a lost disk may be down for a moment.
     withdrawal: Option<String>,
+    /// Empty unless this member is a founder without data.
+    earlier_cluster: EarlierCluster,
     rivalry: Option<Rivalry>,
     notice: Option<RivalNotice>,
     /// States of this member that peers have named in refusals since the last survey, by the peer's
@@ -152,6 +156,7 @@ impl Lifecycle {
             awaits_callers: true,
             defers_force: false,
             withdrawal: None,
+            earlier_cluster: EarlierCluster::default(),
             rivalry: None,
             notice: None,
             refusals: PeerStates::default(),
@@ -246,13 +251,18 @@ impl Lifecycle {
     /// Returns why this member must neither take part in raft nor acknowledge anything, with a
     /// remedy. It still answers surveys, and clients can read its own copy.
     pub fn doubt(&self) -> Option<&str> {
-        self.withdrawal.as_deref().or(self.rivalry.as_ref().map(|rivalry| rivalry.why.as_str()))
+        self.why_withdrawn().or(self.rivalry.as_ref().map(|rivalry| rivalry.why.as_str()))
+    }
+
+    /// Returns why this member must count for no quorum and no founding.
+    fn why_withdrawn(&self) -> Option<&str> {
+        self.withdrawal.as_deref().or(self.earlier_cluster.warning())
     }
 
     /// Returns whether this member joins, or may be outside of a cluster that exists. Only a survey
     /// tells a wiped or added member with the flags of a founder from a real one.
     pub fn is_outsider(&self) -> bool {
-        let knows_cluster = self.sees_cluster || self.withdrawal.is_some();
+        let knows_cluster = self.sees_cluster || self.why_withdrawn().is_some();
         let may_be_outside = self.replicated.is_none() && (self.surveys == 0 || knows_cluster);
         self.options.plan == Plan::Join || may_be_outside
     }
@@ -300,7 +310,7 @@ impl Lifecycle {
         let mut hello = self.bootstrap.hello();
         hello.lineage = self.lineage.to_string();
         // A member that awaits its force must complete no quorum, or a rival would yield to its side.
-        if self.withdrawal.is_some() || !self.marks.is_empty() || self.needs_force() {
+        if self.why_withdrawn().is_some() || !self.marks.is_empty() || self.needs_force() {
             hello.incarnation = 0;
         }
         if self.wants_admission() {

@@ -63,7 +63,7 @@ impl Report {
         self.hello.members.as_ref().unwrap_or(&NONE)
     }
 
-    /// Returns whether the member takes no part for the rest of its start.
+    /// Returns whether the member takes no part, usually for the rest of its start.
     pub(super) fn has_withdrawn(&self) -> bool {
         self.hello.incarnation == 0
     }

@@ -37,9 +37,8 @@ fn change_flags(
 }
 
 /// Wipes founders and stops other members. The wiped ones must found a cluster only without any witness.
-fn try_loss(mut world: World, wiped: &[usize], down: &[usize]) {
-    // The third founder has moved.
-    change_flags(&mut world, wiped, &[0, 1, 2], &[0, 1]);
+fn try_loss(mut world: World, wiped: &[usize], down: &[usize], unchanged: &[usize]) {
+    change_flags(&mut world, wiped, &[0, 1, 2], unchanged);
     down.iter().for_each(|at| assert!(world.act(Action::Stop, *at)));
     let witnesses = Vec::from_iter(world.all().filter(|at| world.takes_part(*at)));
     let served = Vec::from_iter(world.all().filter(|at| world.serves(*at)));
@@ -53,7 +52,7 @@ fn try_loss(mut world: World, wiped: &[usize], down: &[usize]) {
         for at in wiped {
             assert!(world.data(*at).is_none(), "{at} founds an empty store beside its cluster");
         }
-        assert!(wiped.iter().any(|at| world.lifecycle(*at).doubt().is_some()), "rule 3: no cause");
+        assert!(wiped.iter().all(|at| world.lifecycle(*at).doubt().is_some()), "rule 3: no cause");
         world.stop_all();
         wiped.iter().for_each(|at| apply(&mut world, Action::Start, *at));
     }
@@ -61,7 +60,7 @@ fn try_loss(mut world: World, wiped: &[usize], down: &[usize]) {
 }
 
 /// Wipes each majority of the first three machines, with each set of the other machines down.
-fn try_every_loss(mut whole: World, name: &str) {
+fn try_every_loss(mut whole: World, name: &str, unchanged: &[usize]) {
     whole.caller_wait = 2;
     for wiped in [&[0, 1][..], &[0, 2], &[1, 2], &[0, 1, 2]] {
         // Each bit of the number says whether a machine is down.
@@ -70,7 +69,7 @@ fn try_every_loss(mut whole: World, name: &str) {
             if down.iter().all(|at| !wiped.contains(at)) {
                 traced(|trace| {
                     trace.borrow_mut().push(format!("{name} wiped {wiped:?} down {down:?}"));
-                    try_loss(whole.clone(), wiped, &down);
+                    try_loss(whole.clone(), wiped, &down, unchanged);
                 });
             }
         }
@@ -79,8 +78,16 @@ fn try_every_loss(mut whole: World, name: &str) {
 
 #[test]
 fn wiped_founders_found_nothing_while_any_member_of_their_cluster_runs() {
-    for shape in [(3, 3, false), (3, 1, false), (5, 3, false)] {
-        try_every_loss(grown(empty(shape)), &format!("{shape:?}"));
+    for shape in [(3, 3, false), (3, 1, false), (5, 1, false), (5, 3, false)] {
+        // The third founder has moved.
+        try_every_loss(grown(empty(shape)), &format!("{shape:?}"), &[0, 1]);
+    }
+}
+
+#[test]
+fn wiped_members_know_a_cluster_without_a_token_by_its_urls() {
+    for shape in [(3, 1, true), (5, 1, true)] {
+        try_every_loss(grown(empty(shape)), &format!("{shape:?}"), &[]);
     }
 }
 
@@ -89,7 +96,7 @@ fn wiped_members_know_their_cluster_after_its_only_founder_was_replaced() {
     let mut world = grown(empty((3, 1, false)));
     apply(&mut world, Action::Remove, 0);
     apply(&mut world, Action::Add, 0);
-    try_every_loss(world, "replaced");
+    try_every_loss(world, "replaced", &[0]);
 }
 
 #[test]
@@ -134,4 +141,29 @@ fn another_token_founds_a_new_cluster_machine_by_machine() {
         assert_eq!(world.serves(at), at > 0, "rule 2: a leftover blocks {at}");
     }
     assert!(world.all().all(|at| world.serves(at)));
+}
+
+#[test]
+fn another_token_founds_a_new_cluster_beside_a_forced_leftover() {
+    let mut world = grown(empty((3, 3, false)));
+    world.stop_all();
+    apply(&mut world, Action::Force, 0);
+    change_flags(&mut world, &[1, 2], &[0, 1, 2], &[]);
+    (1..3).for_each(|at| apply(&mut world, Action::Start, at));
+    assert!(world.all().all(|at| world.serves(at)));
+}
+
+#[test]
+fn members_that_are_wiped_one_by_one_found_a_cluster_after_the_last() {
+    for shape in [(3, 3, false), (5, 3, false), (3, 3, true)] {
+        let mut world = grown(empty(shape));
+        world.caller_wait = 2;
+        let machines = Vec::from_iter(world.all());
+        for at in world.all().rev() {
+            change_flags(&mut world, &[at], &machines, &[0, 1]);
+            apply(&mut world, Action::Start, at);
+            assert_eq!(world.serves(at), at == 0, "{shape:?}: machine {at}");
+        }
+        assert!(world.all().all(|at| world.serves(at)), "{shape:?}");
+    }
 }

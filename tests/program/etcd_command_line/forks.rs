@@ -438,7 +438,7 @@ async fn only_one_of_two_forces_at_once_keeps_the_cluster_id() {
 #[tokio::test]
 async fn wiped_founders_with_another_cluster_id_found_nothing_beside_a_survivor() {
     let site = Site::new();
-    let [_survivor, second, third] = found(&site, [0, 1, 2], "old").await;
+    let [survivor, second, third] = found(&site, [0, 1, 2], "old").await;
     drop((second, third));
     wipe(&site, 1);
     // A new machine has taken the third one's place in the flags.
@@ -449,6 +449,14 @@ async fn wiped_founders_with_another_cluster_id_found_nothing_beside_a_survivor(
         assert_eq!(site.endpoint(member).readyz().await, Some(503));
     }
     assert_eq!(stale_value(&site, 0).await, "old");
+
+    // Once the last copy is gone, the others need no restart.
+    drop(survivor);
+    wipe(&site, 0);
+    let _last = site.start(0, &[&list]);
+    for member in [0, 1, 3] {
+        site.ready(member).await;
+    }
 }
 
 #[tokio::test]
