@@ -98,6 +98,8 @@ struct Sources {
     /// URL at which a peer has last opened a stream to this member. One for each peer would keep a
     /// former URL alive for as long as any peer is down.
     last_call: Option<String>,
+    /// URL of this member's first start, if its flags still name it.
+    first_url: Option<String>,
     /// Set until all peers have followed this member's move.
     former: Option<FormerUrl>,
 }
@@ -110,6 +112,7 @@ impl Directory {
             unconfirmed: BTreeMap::new(),
             addresses: BTreeMap::new(),
             last_call: None,
+            first_url: None,
             former: None,
         };
         let directory = Self {

@@ -233,7 +233,7 @@ impl Parts {
         // so they count only until a peer has called.
         let advertised = &self.config.addresses.advertised_peer_urls;
         match self.remembered_url().filter(|first| advertised.contains(first)) {
-            Some(first) => running.directory.assume_call_at(first),
+            Some(first) => running.directory.set_first_url(first),
             None => {
                 advertised.iter().for_each(|url| running.directory.suggest(self.config.id, url));
             }

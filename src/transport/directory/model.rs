@@ -212,7 +212,7 @@ impl World {
             directory.suggest(machine.id, &machine.url_in_flags);
         }
         if machine.url_in_flags == first_url(machine.id) && self.omitted != Omitted::FirstUrl {
-            directory.assume_call_at(first_url(machine.id));
+            directory.set_first_url(first_url(machine.id));
         }
         machine.directory = Some(directory);
     }

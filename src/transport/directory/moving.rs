@@ -36,15 +36,17 @@ impl Directory {
         // this member's disk, started elsewhere to be read, would take its place.
         let own = sources.addresses.get(&id).filter(|_| is_moving);
         let suggested = own.into_iter().flat_map(|own| own.suggested.clone());
-        let urls = claimed.into_iter().chain(called_at).chain(suggested).chain(listed);
+        let last_known = called_at.or_else(|| sources.first_url.clone());
+        let urls = claimed.into_iter().chain(last_known).chain(suggested).chain(listed);
         let mut seen = BTreeSet::new();
         urls.filter(|url| seen.insert(url.clone())).take(MAX_SUGGESTED).collect()
     }
 
-    /// Takes the URL of this member's first start for that of the last call, if none is recorded.
-    /// Earlier versions record none, and the list may have become wrong while they ran.
-    pub(crate) fn assume_call_at(&self, first_url: String) {
-        self.shared.sources.lock().last_call.get_or_insert(first_url);
+    /// Sets the URL of this member's first start, which it announces while no call is recorded. Earlier
+    /// versions record none, and the list may have become wrong while they ran. That is no proof of a
+    /// move, so the listeners of a copy stay unannounced.
+    pub(crate) fn set_first_url(&self, url: String) {
+        self.shared.sources.lock().first_url = Some(url);
     }
 
     /// Records the URL that this member had before this start, and at which it could listen again.

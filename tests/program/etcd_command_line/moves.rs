@@ -250,6 +250,11 @@ async fn flags_are_announced_only_if_they_have_changed_and_the_member_moves() {
     let copy = site.start(0, &[&listener, &format!("--initial-advertise-peer-urls={elsewhere}")]);
     assert_eq!(announced_to(&site, 1).await, [moved.as_str()]);
     drop(copy);
+    // Earlier versions leave no such file.
+    fs::remove_file(site.place.path("m0.etcd/member/metastore/reached-urls")).expect("the hints");
+    let copy = site.start(0, &[&listener]);
+    assert_eq!(announced_to(&site, 1).await, [moved.clone(), site.peer_url(0)]);
+    drop(copy);
 
     let (mover, peer) = (start_at(&site, 0, &moved), start(1));
     let mistyped = new_url();
