@@ -107,7 +107,7 @@ pub(super) fn cluster_without_quorum(id: u64, witness: &Report) -> String {
 }
 
 pub(super) fn empty_beside_other_id(peer: &Report) -> String {
-    let by_token = match peer.lineage.has_origin() {
+    let by_token = match peer.ids_show_token() {
         true => "give all founders another --initial-cluster-token, or ",
         false => "",
     };

@@ -8,10 +8,13 @@
 //! The token is not stored, but a member id follows from it and from the member's first URLs. So
 //! flags that derive no id which the cluster knows pass for those of a new one.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use super::{MAX_CONTACTS, Report, Survey, advice, entries};
-use crate::{config::ClusterEntry, machine};
+use crate::{
+    machine,
+    proto::{Member, Members},
+};
 
 /// Members of a founder's earlier cluster that it has seen in this start.
 #[derive(Debug, Clone, Default)]
@@ -21,12 +24,15 @@ pub(super) struct EarlierCluster {
 }
 
 impl EarlierCluster {
-    /// Takes the last answer from each URL. Silence changes nothing, because the member may be
-    /// restarting. Once all were wiped too, the founding goes on.
+    /// Adds the members that a survey shows. Forgets one only when it has become a founder without data
+    /// too. If it is silent or answers otherwise, it may be restarting, damaged or restored.
     pub fn learn(&mut self, own: &Report, survey: &Survey) {
         for (url, peer) in survey.reports() {
-            self.warnings.remove(url);
-            let is_earlier = survey.running_at(url).is_some() && is_earlier(own, url, peer);
+            if peer.members().origin == own.members().origin {
+                self.warnings.remove(url);
+            }
+            let is_earlier =
+                survey.running_at(url).is_some() && is_earlier(own.members(), url, peer);
             if is_earlier && self.warnings.len() < MAX_CONTACTS && !mutant!(FoundBesideOtherId) {
                 self.warnings.insert(url.clone(), advice::empty_beside_other_id(peer));
             }
@@ -43,28 +49,29 @@ impl EarlierCluster {
     }
 }
 
-/// Returns whether the member at `url` is in an earlier cluster of the founders that `own` lists.
-fn is_earlier(own: &Report, url: &str, peer: &Report) -> bool {
-    let founders = own.members();
+/// Returns whether the member at `url` is in an earlier cluster of these founders.
+fn is_earlier(founders: &Members, url: &str, peer: &Report) -> bool {
     let known = peer.members();
     // That is more likely a founder with wrong flags, which must not block a majority.
     let is_stray_founder = known.members.len() == 1 && peer.is_blank_founding();
     let is_known = |id| machine::member(known, id).is_some() || known.removed_ids.contains(&id);
-    // A cluster without an origin has no token, and its ids tell nothing.
     let may_share_token =
-        founders.members.iter().any(|founder| is_known(founder.id)) || !peer.lineage.has_origin();
+        founders.members.iter().any(|founder| is_known(founder.id)) || !peer.ids_show_token();
     peer.hello.cluster_id != founders.cluster_id
         && !is_stray_founder
         && may_share_token
-        && shares_machines(own, url, peer)
+        && shares_machines(founders, url, peer)
 }
 
-/// Returns whether the member at `url` runs at a founder's URL, or lists two founders' URLs. One is too
-/// little, because the machine of a dead member may have a new use.
-fn shares_machines(own: &Report, url: &str, peer: &Report) -> bool {
-    let founders = || entries(&own.members().members);
+/// Returns whether the member at `url` runs at a founder's URL, or lists one founder by its URL and a
+/// second by URL or id. Less is found on machines that have a new use: after a death, or after moves.
+fn shares_machines(founders: &Members, url: &str, peer: &Report) -> bool {
     let listed_urls = peer.listed_urls();
-    let is_listed = |founder: &ClusterEntry| listed_urls.contains(&founder.url);
-    let listed_ids = BTreeSet::from_iter(founders().filter(is_listed).map(|founder| founder.id));
-    founders().any(|founder| founder.url == url) || listed_ids.len() > 1
+    let has_url = |founder: &Member| founder.peer_urls().iter().any(|it| listed_urls.contains(it));
+    let is_listed = |founder: &&Member| {
+        has_url(founder) || machine::member(peer.members(), founder.id).is_some()
+    };
+    let listed = Vec::from_iter(founders.members.iter().filter(is_listed));
+    entries(&founders.members).any(|founder| founder.url == url)
+        || (listed.len() > 1 && listed.into_iter().any(has_url))
 }

@@ -110,6 +110,12 @@ impl Report {
         machine::with_origin(founders, &[]).origin == origin
     }
 
+    /// Returns whether flags with the cluster's token are likely to derive an id that it knows. A cluster
+    /// without an origin has no token. One of a single member may come from a restore with any flags.
+    pub(super) fn ids_show_token(&self) -> bool {
+        self.lineage.has_origin() && self.members().members.len() > 1
+    }
+
     /// Returns whether this member's side was forced from the other's, or in its place.
     pub(super) fn supersedes(&self, other: &Self) -> bool {
         self.lineage.shares_founding(&other.lineage)

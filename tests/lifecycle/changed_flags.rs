@@ -144,13 +144,46 @@ fn another_token_founds_a_new_cluster_machine_by_machine() {
 }
 
 #[test]
-fn another_token_founds_a_new_cluster_beside_a_forced_leftover() {
+fn a_cluster_of_one_blocks_another_token_until_it_is_wiped() {
     let mut world = grown(empty((3, 3, false)));
     world.stop_all();
     apply(&mut world, Action::Force, 0);
     change_flags(&mut world, &[1, 2], &[0, 1, 2], &[]);
     (1..3).for_each(|at| apply(&mut world, Action::Start, at));
+    assert!(world.serves(0) && world.data(1).is_none());
+
+    change_flags(&mut world, &[0], &[0, 1, 2], &[]);
+    apply(&mut world, Action::Start, 0);
     assert!(world.all().all(|at| world.serves(at)));
+}
+
+#[test]
+fn a_survivor_that_answers_without_data_ends_the_wait_only_as_a_founder() {
+    let mut world = grown(empty((3, 3, false)));
+    change_flags(&mut world, &[1, 2], &[0, 1, 2], &[0, 1]);
+    (1..3).for_each(|at| apply(&mut world, Action::Start, at));
+    // A member that heals its damaged data answers in the same way.
+    world.machines[0].flags.plan = Plan::Join;
+    apply(&mut world, Action::Wipe, 0);
+    assert!(world.machines[0].process.is_some());
+    assert!(world.all().all(|at| world.data(at).is_none()));
+}
+
+#[test]
+fn a_founder_that_has_moved_counts_by_its_id_unless_all_have_moved() {
+    for (freed, founds) in [(&[0][..], false), (&[0, 1], true)] {
+        let mut world = grown(empty((3, 3, false)));
+        world.caller_wait = 2;
+        change_flags(&mut world, &[0, 1], &[0, 1], &[0, 1]);
+        // The flags have the URLs from before a move, which the cluster no longer lists.
+        for machine in &mut world.machines[..2] {
+            let Plan::Majority(founders) = &mut machine.flags.plan else { panic!("no founders") };
+            freed.iter().for_each(|at| founders.members[*at].peer_url.push('0'));
+            machine.flags.listed = listed(founders);
+        }
+        (0..2).for_each(|at| apply(&mut world, Action::Start, at));
+        assert_eq!(world.serves(0), founds, "{freed:?}");
+    }
 }
 
 #[test]
