@@ -131,7 +131,13 @@ async fn metrics_are_valid_for_prometheus() {
     port.put("/secret-key-1", "v").await.is(204);
     port.get("/secret-key-2").await.is(404);
     port.get("/-/nothing").await.is(404);
-    let answer = port.get("/-/metrics").await.is(200);
+    // A member answers a write before it updates its status.
+    let answer = eventually("no pending proposal", async || {
+        let answer = port.get("/-/metrics").await.is(200);
+        let text = String::from_utf8_lossy(&answer.body);
+        text.contains("\nmetastore_proposals_pending 0\n").then_some(answer)
+    })
+    .await;
     let content_type = answer.header("content-type").expect("a content type").to_owned();
     assert!(content_type.starts_with("application/openmetrics-text"), "{content_type}");
     let text = String::from_utf8(answer.body).expect("text");
@@ -162,7 +168,6 @@ async fn metrics_are_valid_for_prometheus() {
     ] {
         assert!(value(sample) > 0.0, "{sample}");
     }
-    assert!(value("metastore_proposals_pending") < 1.0);
     assert!(value("metastore_proposals_failed_total") < 1.0);
     assert!(value("metastore_rocksdb_memtable_bytes{database=\"raft\"}") > 0.0);
     assert!(value("metastore_rocksdb_write_stopped{database=\"state\"}") < 1.0);
