@@ -100,7 +100,7 @@ pub(super) fn cluster_without_quorum(id: u64, witness: &Report) -> String {
     format!(
         "member {} has already been bootstrapped: {} belongs to an earlier founding, which has no \
          quorum; keep its data, and start its peers or recover from it ({RECOVER}); to \
-         found an empty cluster instead, stop it and start this member again",
+         found an empty cluster instead, stop it and start the waiting members again",
         name(id),
         place(witness)
     )
@@ -115,8 +115,8 @@ pub(super) fn empty_beside_other_id(peer: &Report) -> String {
         "cluster ID mismatch: {} runs in cluster {}, which may be this member's; keep its data; if \
          this member has never run, correct --initial-cluster or its state; otherwise \
          {REPLACE}; if that cluster has no quorum, first start its members or recover from one \
-         ({RECOVER}); to found an empty cluster instead, {by_token}stop that cluster and start this \
-         member again",
+         ({RECOVER}); to found an empty cluster instead, {by_token}stop that cluster and start the \
+         waiting members again",
         place(peer),
         name(peer.hello.cluster_id)
     )
@@ -126,17 +126,26 @@ pub(super) fn empty_beside_etcd(id: u64, etcd: &Report) -> String {
     format!(
         "member {} has already been bootstrapped: {} is a real etcd of its cluster; stop all \
          members, keep their data, and import each into a new directory with `metastore snapshot \
-         import`; to found an empty cluster instead, stop every etcd and start this member again",
+         import`; to found an empty cluster instead, stop every etcd and start the waiting members \
+         again",
         name(id),
         place(etcd)
+    )
+}
+
+pub(super) fn empty_beside_applicant(url: &str) -> String {
+    format!(
+        "the cluster is forming: waiting for {url} (it asks to join an existing cluster, and may have \
+         damaged data: keep them, and start that cluster's members or restore a back-up; to found an \
+         empty cluster instead, stop that member)"
     )
 }
 
 pub(super) fn empty_beside_restored(url: &str) -> String {
     format!(
         "the cluster is forming: waiting for {url} (it has restored data: restore this member too; \
-         to found an empty cluster instead, stop that member, keep its data aside, and start this \
-         one again)"
+         to found an empty cluster instead, stop that member, keep its data aside, and start the \
+         waiting members again)"
     )
 }
 

@@ -157,7 +157,7 @@ impl World {
                     "rule 8: {at} deletes the only copy"
                 );
             }
-            Effect::FoundByMajority(_, listed) if self.heals() => {
+            Effect::FoundByMajority(_, listed) if self.machines[at].flags.applicant.is_some() => {
                 let founders = || listed.members.iter().map(|it| machine_at(&it.peer_url));
                 let is_present = |other: usize| self.reaches(at, other);
                 let follows =

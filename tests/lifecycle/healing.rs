@@ -11,6 +11,7 @@ use super::{
     Shape,
     actions::Action,
     empty, grown,
+    misplaced::apply,
     world::{World, url},
 };
 
@@ -123,6 +124,32 @@ fn a_wiped_majority_founds_nothing_and_follows_a_force() {
         world.heal();
         assert!(world.is_whole() && kept.is_prefix_of(&world.data_mut(0).log));
     }
+}
+
+#[test]
+fn wiped_founders_that_do_not_heal_wait_beside_a_damaged_member_that_does() {
+    let mut world = grown(healing((3, 3, false)));
+    world.stop_all();
+    apply(&mut world, Action::Damage, 0);
+    for at in 1..3 {
+        world.machines[at].flags.applicant = None;
+        apply(&mut world, Action::Wipe, at);
+    }
+    for at in 1..3 {
+        assert!(world.data(at).is_none(), "{at} founds an empty store beside the last copy");
+        assert!(world.process_mut(at).warning.contains("may have damaged data"), "rule 3");
+    }
+    apply(&mut world, Action::Stop, 0);
+    assert!(world.serves(1) && world.serves(2), "rule 4: the advice does not work");
+}
+
+#[test]
+fn a_damaged_member_does_not_block_a_restored_majority() {
+    let mut world = grown(healing((3, 3, false)));
+    world.stop_all();
+    apply(&mut world, Action::Damage, 0);
+    (1..3).for_each(|at| apply(&mut world, Action::Restore, at));
+    assert!(world.serves(1) && world.serves(2));
 }
 
 #[test]
