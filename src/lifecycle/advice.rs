@@ -133,11 +133,11 @@ pub(super) fn empty_beside_etcd(id: u64, etcd: &Report) -> String {
     )
 }
 
-pub(super) fn empty_beside_applicant(url: &str) -> String {
+pub(super) fn empty_beside_damaged(url: &str) -> String {
     format!(
-        "the cluster is forming: waiting for {url} (it asks to join an existing cluster, and may have \
-         damaged data: keep them, and start that cluster's members or restore a back-up; to found an \
-         empty cluster instead, stop that member)"
+        "the member at {url} has damaged data, which may be of this member's cluster; keep them, and \
+         start that cluster's members or restore a back-up; to found an empty cluster instead, stop \
+         that member and start the waiting members again"
     )
 }
 

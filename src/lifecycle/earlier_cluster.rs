@@ -7,6 +7,8 @@
 //!
 //! The token is not stored, but a member id follows from it and from the member's first URLs. So
 //! flags that derive no id which the cluster knows pass for those of a new one.
+//!
+//! A member with damaged data reports no cluster. It always counts, because it may have the last copy.
 
 use std::collections::BTreeMap;
 
@@ -31,9 +33,14 @@ impl EarlierCluster {
             if peer.members().origin == own.members().origin {
                 self.warnings.remove(url);
             }
+            if self.warnings.len() >= MAX_CONTACTS {
+                continue;
+            }
             let is_earlier =
                 survey.running_at(url).is_some() && is_earlier(own.members(), url, peer);
-            if is_earlier && self.warnings.len() < MAX_CONTACTS && !mutant!(FoundBesideOtherId) {
+            if peer.hello.has_damaged_data {
+                self.warnings.insert(url.clone(), advice::empty_beside_damaged(url));
+            } else if is_earlier && !mutant!(FoundBesideOtherId) {
                 self.warnings.insert(url.clone(), advice::empty_beside_other_id(peer));
             }
         }

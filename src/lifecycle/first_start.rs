@@ -89,11 +89,8 @@ impl Lifecycle {
         let needs_all = self.is_homeless() && !mutant!(FoundWithoutAll);
         if !running.clone().any(fits) {
             // That founder may be restarting at the next survey.
-            if let Some(url) = beside_empty_founder(&own, survey, is_restored_founder) {
+            if let Some(url) = restored_founder(&own, survey) {
                 return self.withdraw(advice::empty_beside_restored(&url), effects);
-            }
-            if let Some(url) = beside_empty_founder(&own, survey, applies_to_join) {
-                return effects.push(Effect::Warn(advice::empty_beside_applicant(&url)));
             }
             if let Some(absent) = absent_founders(&own, survey, needs_all) {
                 let why = format!("the cluster is forming: waiting for {absent}");
@@ -421,27 +418,15 @@ fn silence<'a>(survey: &'a Survey, url: &str) -> &'a str {
     }
 }
 
-/// Returns the URL of a founder whose report matches, if this one has no data.
-fn beside_empty_founder(
-    own: &Report,
-    survey: &Survey,
-    matches: fn(&Report) -> bool,
-) -> Option<String> {
+/// Returns the URL of a founder that waits with restored data, if this one has none. Its cluster id
+/// does not matter, because the restore may have been given another token.
+fn restored_founder(own: &Report, survey: &Survey) -> Option<String> {
+    let is_restored = |peer: &Report| {
+        peer.hello.cluster_id == 0 && peer.members().cluster_id != 0 && !peer.is_blank_founding()
+    };
     let mut urls = entries(&own.members().members).map(|entry| entry.url);
-    let url = urls.find(|url| survey.answer(url).and_then(Result::ok).is_some_and(matches));
+    let url = urls.find(|url| survey.answer(url).and_then(Result::ok).is_some_and(is_restored));
     url.filter(|_| own.is_blank_founding())
-}
-
-/// Returns whether a founder waits with restored data. Its cluster id does not matter, because the
-/// restore may have been given another token.
-fn is_restored_founder(peer: &Report) -> bool {
-    peer.hello.cluster_id == 0 && peer.members().cluster_id != 0 && !peer.is_blank_founding()
-}
-
-/// Returns whether a member with `--auto-replace` asks for a place in a cluster, and founds none.
-/// One with damaged data does so, and those may be the last copy.
-fn applies_to_join(peer: &Report) -> bool {
-    peer.hello.ticket != 0 && peer.hello.members.is_none()
 }
 
 /// Returns the founders that do not count and why, unless enough agree with this one: all of them

@@ -316,6 +316,7 @@ impl Lifecycle {
         if self.wants_admission() {
             hello.ticket = self.ticket;
         }
+        hello.has_damaged_data = self.damage().is_some();
         if self.claims_turn() {
             hello.force_claim = self.ticket;
         }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use metastore::{
+    lifecycle::Plan,
     machine,
     proto::{Application, Member},
 };
@@ -126,8 +127,8 @@ fn a_wiped_majority_founds_nothing_and_follows_a_force() {
     }
 }
 
-#[test]
-fn wiped_founders_that_do_not_heal_wait_beside_a_damaged_member_that_does() {
+/// Returns two wiped founders without `--auto-replace` beside a damaged member that has it.
+fn wiped_beside_damaged() -> World {
     let mut world = grown(healing((3, 3, false)));
     world.stop_all();
     apply(&mut world, Action::Damage, 0);
@@ -135,12 +136,48 @@ fn wiped_founders_that_do_not_heal_wait_beside_a_damaged_member_that_does() {
         world.machines[at].flags.applicant = None;
         apply(&mut world, Action::Wipe, at);
     }
-    for at in 1..3 {
-        assert!(world.data(at).is_none(), "{at} founds an empty store beside the last copy");
-        assert!(world.process_mut(at).warning.contains("may have damaged data"), "rule 3");
+    world
+}
+
+#[test]
+fn wiped_founders_wait_for_a_damaged_member_until_they_start_without_it() {
+    let mut world = wiped_beside_damaged();
+    for action in [Action::Stop, Action::Start, Action::Stop] {
+        apply(&mut world, action, 0);
+        for at in 1..3 {
+            assert!(world.data(at).is_none(), "{at} founds an empty store beside the last copy");
+            assert!(world.process_mut(at).warning.contains("has damaged data"), "rule 3");
+        }
     }
-    apply(&mut world, Action::Stop, 0);
+    world.stop_all();
+    (1..3).for_each(|at| apply(&mut world, Action::Start, at));
     assert!(world.serves(1) && world.serves(2), "rule 4: the advice does not work");
+}
+
+#[test]
+fn a_restore_may_begin_with_the_damaged_member_beside_wiped_founders() {
+    let mut world = wiped_beside_damaged();
+    apply(&mut world, Action::Stop, 0);
+    apply(&mut world, Action::Restore, 0);
+    assert!(world.data(1).is_none() && world.data(2).is_none());
+    apply(&mut world, Action::Restore, 1);
+    assert!(world.serves(0) && world.serves(1));
+}
+
+#[test]
+fn wiped_founders_found_once_the_damaged_member_is_wiped_too() {
+    let mut world = wiped_beside_damaged();
+    apply(&mut world, Action::Wipe, 0);
+    assert!(world.all().all(|at| world.serves(at)));
+}
+
+#[test]
+fn an_applicant_without_data_does_not_block_a_founding() {
+    let mut world = healing((3, 3, false));
+    world.machines[0].flags.plan = Plan::Join;
+    (1..3).for_each(|at| world.machines[at].flags.applicant = None);
+    (0..3).for_each(|at| apply(&mut world, Action::Start, at));
+    assert!(world.serves(1) && world.serves(2));
 }
 
 #[test]
