@@ -8,7 +8,8 @@
 //! The token is not stored, but a member id follows from it and from the member's first URLs. So
 //! flags that derive no id which the cluster knows pass for those of a new one.
 //!
-//! A member with damaged data reports no cluster. It always counts, because it may have the last copy.
+//! A member with damaged data reports no cluster. It counts because it may have the last copy, but only
+//! until the founder has a running member to follow.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +23,14 @@ use crate::{
 #[derive(Debug, Clone, Default)]
 pub(super) struct EarlierCluster {
     /// Reason to wait, by the URL of such a member.
-    warnings: BTreeMap<String, String>,
+    warnings: BTreeMap<String, Warning>,
+}
+
+/// Reason to wait for one member.
+#[derive(Debug, Clone)]
+struct Warning {
+    advice: String,
+    is_damaged: bool,
 }
 
 impl EarlierCluster {
@@ -38,11 +46,20 @@ impl EarlierCluster {
             }
             let is_earlier =
                 survey.running_at(url).is_some() && is_earlier(own.members(), url, peer);
-            if peer.hello.has_damaged_data {
-                self.warnings.insert(url.clone(), advice::empty_beside_damaged(url));
+            let is_damaged = peer.hello.has_damaged_data;
+            let advice = if is_damaged {
+                advice::empty_beside_damaged(url)
             } else if is_earlier && !mutant!(FoundBesideOtherId) {
-                self.warnings.insert(url.clone(), advice::empty_beside_other_id(peer));
-            }
+                advice::empty_beside_other_id(peer)
+            } else {
+                continue;
+            };
+            self.warnings.insert(url.clone(), Warning { advice, is_damaged });
+        }
+        // A late founder that follows a member founds no second cluster, and may complete its quorum.
+        let mut running = survey.running(Some(own.members().cluster_id));
+        if running.any(|peer| peer.lineage.fits(&own.lineage)) {
+            self.warnings.retain(|_, warning| !warning.is_damaged);
         }
     }
 
@@ -52,7 +69,7 @@ impl EarlierCluster {
 
     /// Returns why the founder must wait, with a remedy.
     pub fn warning(&self) -> Option<&str> {
-        self.warnings.values().next().map(String::as_str)
+        self.warnings.values().next().map(|warning| warning.advice.as_str())
     }
 }
 

@@ -181,6 +181,22 @@ fn an_applicant_without_data_does_not_block_a_founding() {
 }
 
 #[test]
+fn a_late_founder_completes_a_quorum_beside_a_damaged_member() {
+    for order in [[1, 2], [2, 1]] {
+        let mut world = empty((3, 3, false));
+        (0..2).for_each(|at| apply(&mut world, Action::Start, at));
+        assert!(world.serves(0) && world.serves(1));
+        world.stop_all();
+        let mut world = world.with_healing();
+        apply(&mut world, Action::Damage, 0);
+        for at in order {
+            apply(&mut world, Action::Start, at);
+        }
+        assert!(world.serves(1) && world.serves(2), "rule 2: {order:?}");
+    }
+}
+
+#[test]
 fn a_damaged_member_does_not_block_a_restored_majority() {
     let mut world = grown(healing((3, 3, false)));
     world.stop_all();
