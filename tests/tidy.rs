@@ -1,4 +1,5 @@
-//! Checks the layers of the program and of the crates, and the length of source files.
+//! Checks the layers of the program and of the crates, the length of source files, and that property tests
+//! have a fixed seed.
 //!
 //! The checks read lines and rely on rustfmt's layout. Clippy limits the length of functions and
 //! refuses `unwrap()`.
@@ -262,6 +263,25 @@ fn files_are_short() {
         }
     }
     assert!(violations.is_empty(), "\n{}", violations.join("\n"));
+}
+
+/// A random seed makes a run fail now and then for a reason that its commit has no part in.
+#[test]
+fn property_tests_have_a_fixed_seed() {
+    let mut paths = Vec::new();
+    for directory in [PROGRAM, "crates", "tests"] {
+        rust_files(&Path::new(env!("CARGO_MANIFEST_DIR")).join(directory), &mut paths);
+    }
+    let mut blocks = 0;
+    for path in paths {
+        let text = fs::read_to_string(&path).expect("read a source file");
+        let lines = Vec::from_iter(text.lines().map(str::trim));
+        for pair in lines.windows(2).filter(|pair| pair[0] == "proptest! {") {
+            assert!(pair[1].contains("seeded("), "{}: configure it with seeded()", path.display());
+            blocks += 1;
+        }
+    }
+    assert!(blocks > 0, "no property test was found");
 }
 
 /// Source with every construct that the checks look for, also in places that they must ignore.

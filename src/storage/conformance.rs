@@ -538,11 +538,7 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig {
-        cases: 16,
-        failure_persistence: None,
-        ..ProptestConfig::default()
-    })]
+    #![proptest_config(ProptestConfig { cases: 16, ..crate::seeded() })]
 
     #[test]
     fn both_engines_answer_alike(steps in vec(step(), 1..60)) {

@@ -18,7 +18,7 @@ use metastore::{
     proto::etcdserverpb::{RangeRequest, TxnRequest},
     version::{AUTH, PROTOCOL},
 };
-use proptest::{collection::vec, prelude::*};
+use proptest::{collection::vec, prelude::*, test_runner::RngSeed};
 
 use actions::{Action, any_action, any_range, any_txn};
 use history::History;
@@ -48,15 +48,15 @@ fn run<S: Store>(protocol: u32, actions: &[Action], reads: &Reads) -> Result<(),
     history.check(reads)
 }
 
-/// Returns the configuration with this number of cases, unless `PROPTEST_CASES` sets another.
-fn config(cases: u32) -> ProptestConfig {
-    let given = std::env::var("PROPTEST_CASES").ok().and_then(|cases| cases.parse().ok());
-    let cases = given.unwrap_or(cases);
-    ProptestConfig { cases, failure_persistence: None, ..ProptestConfig::default() }
+/// Returns settings that repeat the same cases in every run, or a seeded bug would be found only in most.
+/// `proptest!` lets `PROPTEST_CASES` and `PROPTEST_RNG_SEED` override them.
+fn seeded(cases: u32) -> ProptestConfig {
+    let rng_seed = RngSeed::Fixed(1);
+    ProptestConfig { cases, rng_seed, failure_persistence: None, ..ProptestConfig::default() }
 }
 
 proptest! {
-    #![proptest_config(config(200))]
+    #![proptest_config(seeded(200))]
 
     #[test]
     fn the_state_machine_in_memory_matches_the_model(
@@ -69,7 +69,7 @@ proptest! {
 }
 
 proptest! {
-    #![proptest_config(config(12))]
+    #![proptest_config(seeded(12))]
 
     #[test]
     fn the_state_machine_on_rocksdb_matches_the_model(

@@ -308,6 +308,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(crate::seeded())]
+
         #[test]
         fn entries_keep_their_order_and_come_back(a: u64, b: u64) {
             prop_assert_eq!(entry_index(&entry(a)), Ok(a));

@@ -217,6 +217,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(crate::seeded())]
+
         #[test]
         fn finds_what_a_linear_scan_finds(
             steps in proptest::collection::vec((key(), end(), 0_i64..4, any::<bool>()), 1..200),

@@ -186,6 +186,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(crate::seeded())]
+
         #[test]
         fn a_key_set_contains_the_keys_of_all_its_ranges(
             ranges in vec(range(), 0..5),

@@ -94,6 +94,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(crate::seeded())]
+
         #[test]
         fn a_set_covers_exactly_the_keys_of_its_ranges(
             given in vec((0_u8..20, 0_u8..20), 0..8),

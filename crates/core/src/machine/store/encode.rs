@@ -148,7 +148,7 @@ pub(in crate::machine) mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
+        #![proptest_config(crate::seeded())]
 
         /// Members of other versions must write the same rows and be able to read them.
         #[test]

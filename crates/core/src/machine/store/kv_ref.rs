@@ -224,7 +224,7 @@ mod tests {
     };
 
     proptest! {
-        #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
+        #![proptest_config(crate::seeded())]
 
         /// The encoding must be the same as prost's.
         #[test]

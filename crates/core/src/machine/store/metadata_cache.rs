@@ -197,7 +197,7 @@ mod tests {
     use crate::machine::store::encode::tests::any_record;
 
     proptest! {
-        #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
+        #![proptest_config(crate::seeded())]
 
         #[test]
         fn metadata_is_cached_without_the_value_if_it_fits(record in any_record()) {

@@ -195,7 +195,7 @@ fn machine_after(events: &[Event]) -> Machine {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(crate::seeded())]
 
     #[test]
     fn a_restored_store_behaves_like_the_saved_one(

@@ -169,7 +169,7 @@ fn check_moment(engine: MemoryEngine, after: &View<MemoryEngine>) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(crate::seeded())]
 
     /// Members may delete in steps of different sizes, or in one batch, with the same result.
     /// Between two steps readers see the store before the deletion, and a restart finishes the

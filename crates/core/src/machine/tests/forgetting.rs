@@ -34,7 +34,7 @@ fn members() -> [StateMachine<MemoryEngine>; 2] {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(crate::seeded())]
 
     #[test]
     fn members_agree_whether_or_not_they_dropped_compacted_history(
@@ -120,7 +120,7 @@ fn any_command() -> impl Strategy<Value = Op> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(crate::seeded())]
 
     /// A member that uses cached metadata must produce the same state as one that reads the
     /// records.

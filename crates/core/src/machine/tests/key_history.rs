@@ -75,7 +75,7 @@ fn read(mut page: impl FnMut(u64) -> ChangesPage, from: u64) -> Vec<RevisionChan
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(crate::seeded())]
 
     #[test]
     fn the_changes_of_one_key_equal_the_filtered_changes_of_all_keys(

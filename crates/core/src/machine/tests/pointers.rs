@@ -122,7 +122,7 @@ fn a_value_whose_change_is_lost_is_an_error_that_names_both() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(crate::seeded())]
 
     /// Every record that is replaced by a pointer is read as it was written.
     #[test]

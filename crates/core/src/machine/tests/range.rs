@@ -43,11 +43,7 @@ fn all() -> RangeRequest {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig {
-        cases: 64,
-        failure_persistence: None,
-        ..ProptestConfig::default()
-    })]
+    #![proptest_config(ProptestConfig { cases: 64, ..crate::seeded() })]
 
     /// Sorting and truncating during the scan selects the same pairs as sorting all of them.
     #[test]

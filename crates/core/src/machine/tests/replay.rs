@@ -134,7 +134,7 @@ fn hash_in_batches<E: Engine>(
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(crate::seeded())]
 
     #[test]
     fn any_log_matches_the_model_in_any_batches(

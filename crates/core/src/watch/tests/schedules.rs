@@ -97,7 +97,7 @@ fn run(world: &mut World, step: Step) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(1500))]
+    #![proptest_config(ProptestConfig { cases: 1500, ..crate::seeded() })]
     #[test]
     fn every_watch_receives_every_event_once_and_in_order(steps in vec(step(), 1..150)) {
         let mut world = World::new(SMALL);
