@@ -423,15 +423,11 @@ impl Parts {
             socket_urls: sockets.tcp_urls(&self.url_in_use(url, known)),
             logger: self.logger.clone(),
         };
+        let bound = sockets.tcp_urls(url).join(", ");
         self.peer_port.get_or_init(|| port).serve(sockets, self.cancel.clone())?;
-        match self.config.addresses.listener(url) {
-            (host, port) if self.config.addresses.peer_host.is_some() => {
-                slog::info!(
-                    self.logger,
-                    "listening for members on {host}:{port}; they reach this member at {url}"
-                );
-            }
-            _ => slog::info!(self.logger, "listening for members on {url}"),
+        match bound.is_empty() || bound == url {
+            true => slog::info!(self.logger, "listening for members on {url}"),
+            false => slog::info!(self.logger, "listening for members on {bound}; peer URL: {url}"),
         }
         Ok(())
     }
