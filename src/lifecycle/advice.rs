@@ -25,6 +25,10 @@ pub(super) const JOIN_NEEDS_QUORUM: &str = "it has no quorum at the moment, and 
     only once it has joined; start the members that are down, or if they are lost, start the one with \
     the newest data once with --force-new-cluster, and add this member again";
 
+/// Reason why a listed member that answers does not count for a founding.
+pub(super) const NO_FOUNDER: &str = "it waits to join a cluster: start that cluster's members; if \
+    there is none, keep any data that it has aside, and start it with --initial-cluster-state=new";
+
 /// Returns an id as its users write it: in hexadecimal if it was derived as in etcd.
 pub(super) fn name(id: u64) -> String {
     if id > u64::from(u32::MAX) { format!("{id:x}") } else { id.to_string() }
@@ -135,9 +139,17 @@ pub(super) fn empty_beside_etcd(id: u64, etcd: &Report) -> String {
 
 pub(super) fn empty_beside_damaged(url: &str) -> String {
     format!(
-        "the member at {url} has damaged data, which may be of this member's cluster; keep them, and \
-         start that cluster's members or restore a back-up; to found an empty cluster instead, stop \
-         that member and start the waiting members again"
+        "the member at {url} has reported damaged data, which may be of this member's cluster; keep \
+         them, and start that cluster's members or restore a back-up; to go on without their writes, \
+         stop that member and start the waiting members again without --auto-replace"
+    )
+}
+
+pub(super) fn silent_voters(silent: &str) -> String {
+    format!(
+        "the cluster is forming: waiting for {silent}; with --auto-replace, a member without data \
+         completes a quorum only if all voters answer, because one may have writes that the others \
+         lack; to go on without those writes, start this member once without that flag"
     )
 }
 

@@ -8,8 +8,9 @@
 //! The token is not stored, but a member id follows from it and from the member's first URLs. So
 //! flags that derive no id which the cluster knows pass for those of a new one.
 //!
-//! A member with damaged data reports no cluster. It counts because it may have the last copy, but only
-//! until the founder has a running member to follow.
+//! A member with damaged data reports no cluster, only their lineage. It counts because it may have the
+//! last copy. If that lineage proves the founder to be late and not wiped, it counts only until the
+//! founder has a running member to follow.
 
 use std::collections::BTreeMap;
 
@@ -30,7 +31,8 @@ pub(super) struct EarlierCluster {
 #[derive(Debug, Clone)]
 struct Warning {
     advice: String,
-    is_damaged: bool,
+    /// Whether the member has damaged data that know no earlier incarnation of the founder.
+    shows_late_founder: bool,
 }
 
 impl EarlierCluster {
@@ -54,12 +56,15 @@ impl EarlierCluster {
             } else {
                 continue;
             };
-            self.warnings.insert(url.clone(), Warning { advice, is_damaged });
+            let knows_no_other = peer.lineage.is_complete() && peer.lineage.fits(&own.lineage);
+            let shows_late_founder =
+                is_damaged && (knows_no_other || mutant!(IgnoreDamagedLineage));
+            self.warnings.insert(url.clone(), Warning { advice, shows_late_founder });
         }
         // A late founder that follows a member founds no second cluster, and may complete its quorum.
         let mut running = survey.running(Some(own.members().cluster_id));
         if running.any(|peer| peer.lineage.fits(&own.lineage)) {
-            self.warnings.retain(|_, warning| !warning.is_damaged);
+            self.warnings.retain(|_, warning| !warning.shows_late_founder);
         }
     }
 
@@ -98,4 +103,27 @@ fn shares_machines(founders: &Members, url: &str, peer: &Report) -> bool {
     let listed = Vec::from_iter(founders.members.iter().filter(is_listed));
     entries(&founders.members).any(|founder| founder.url == url)
         || (listed.len() > 1 && listed.into_iter().any(has_url))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::proto::FoundingHello;
+
+    #[test]
+    fn callers_cannot_make_a_founder_remember_members_without_bound() {
+        let founders = machine::with_origin(Members { cluster_id: 7, ..Members::default() }, &[]);
+        let own = Report::new(
+            FoundingHello { members: Some(founders), ..FoundingHello::default() },
+            None,
+        );
+        let damaged = FoundingHello { has_damaged_data: true, ..FoundingHello::default() };
+        let mut earlier = EarlierCluster::default();
+        for port in 0..2 * MAX_CONTACTS {
+            let mut survey = Survey::default();
+            survey.add(format!("http://caller:{port}"), Ok(Report::new(damaged.clone(), None)));
+            earlier.learn(&own, &survey);
+        }
+        assert_eq!(earlier.warnings.len(), MAX_CONTACTS);
+    }
 }

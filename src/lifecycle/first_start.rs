@@ -68,7 +68,8 @@ impl Lifecycle {
         // A leftover member is no obstacle to a founder whose own side works.
         let is_awaited = |peer| survey.side_of(peer).all(fits) && survey.has_quorum(peer, None);
         let mut rivals = running.clone().filter(|peer| !fits(peer) && !peer.is_etcd());
-        if running.clone().any(is_awaited) {
+        let has_working_side = running.clone().any(is_awaited);
+        if has_working_side {
             self.earlier_cluster.forget();
         } else if let Some(rival) = rivals.clone().find(|rival| survey.has_quorum(rival, None)) {
             let id = self.options.id;
@@ -86,21 +87,13 @@ impl Lifecycle {
         if let Some(why) = self.earlier_cluster.warning() {
             return effects.push(Effect::Warn(why.to_owned()));
         }
-        let needs_all = self.is_homeless() && !mutant!(FoundWithoutAll);
-        if !running.clone().any(fits) {
-            // That founder may be restarting at the next survey.
-            if let Some(url) = restored_founder(&own, survey) {
-                return self.withdraw(advice::empty_beside_restored(&url), effects);
-            }
-            if let Some(absent) = absent_founders(&own, survey, needs_all) {
-                let why = format!("the cluster is forming: waiting for {absent}");
-                return effects.push(Effect::Warn(why));
-            }
-            // The flags of wiped founders lack the members that were added later, so only a call
-            // shows those. A sole founder does not wait, because tests and tools start so many.
-            if self.awaits_callers && self.replicated.is_none() && founders.members.len() > 1 {
-                return;
-            }
+        let newest = running.filter(|peer| fits(peer)).max_by_key(|peer| peer.hello.applied_index);
+        let must_wait = match newest {
+            None => self.awaits_founders(&own, survey, effects),
+            Some(peer) => !has_working_side && self.awaits_voters(peer.members(), survey, effects),
+        };
+        if must_wait {
+            return;
         }
         if self.replicated.is_none() {
             self.store_lineage(founders, effects);
@@ -110,6 +103,42 @@ impl Lifecycle {
             ));
         }
         self.run(effects);
+    }
+
+    /// Returns whether this member must wait before it is the first to found the cluster.
+    fn awaits_founders(
+        &mut self,
+        own: &Report,
+        survey: &Survey,
+        effects: &mut Vec<Effect>,
+    ) -> bool {
+        // That founder may be restarting at the next survey.
+        if let Some(url) = restored_founder(own, survey) {
+            self.withdraw(advice::empty_beside_restored(&url), effects);
+            return true;
+        }
+        let needs_all = self.is_homeless() && !mutant!(FoundWithoutAll);
+        if let Some(absent) = absent_founders(own, survey, needs_all) {
+            effects.push(Effect::Warn(format!("the cluster is forming: waiting for {absent}")));
+            return true;
+        }
+        // The flags of wiped founders lack the members that were added later, so only a call
+        // shows those. A sole founder does not wait, because tests and tools start so many.
+        self.awaits_callers && self.replicated.is_none() && own.members().members.len() > 1
+    }
+
+    /// Returns whether this member must wait before it follows a side that has no quorum without it.
+    /// That side may have missed its whole earlier life, and the writes that it made with another voter.
+    fn awaits_voters(&self, members: &Members, survey: &Survey, effects: &mut Vec<Effect>) -> bool {
+        let has_answered = |url: &String| survey.answer(url).is_some_and(|answer| answer.is_ok());
+        let others = members.members.iter().filter(|it| !it.learner && it.id != self.options.id);
+        let silent = others.filter(|voter| !voter.peer_urls().iter().any(has_answered));
+        let urls = Vec::from_iter(silent.map(|voter| voter.peer_url.as_str()));
+        let must_wait = self.is_homeless() && !urls.is_empty() && !mutant!(FollowWithoutAll);
+        if must_wait {
+            effects.push(Effect::Warn(advice::silent_voters(&urls.join(", "))));
+        }
+        must_wait
     }
 
     /// Returns another founder's URL at which this one answers, if it has no data and has not answered
@@ -438,8 +467,9 @@ fn absent_founders(own: &Report, survey: &Survey, needs_all: bool) -> Option<Str
     let others = entries(&founders.members).filter(|entry| entry.id != own.hello.member_id);
     for ClusterEntry { id, url } in others {
         let peer = survey.answer(&url).and_then(Result::ok);
-        let why = match peer.filter(|peer| peer.members().cluster_id != 0 && !peer.is_etcd()) {
+        let why = match peer.filter(|peer| !peer.is_etcd()) {
             None => silence(survey, &url),
+            Some(peer) if peer.members().cluster_id == 0 => advice::NO_FOUNDER,
             Some(peer) if peer.members().cluster_id != founders.cluster_id => {
                 "cluster ID mismatch: compare --initial-cluster and its token"
             }

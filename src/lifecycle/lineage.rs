@@ -143,12 +143,17 @@ impl Lineage {
         self.disputes(other).next().is_none()
     }
 
+    /// Returns whether no entry can be missing. A file that was cut short lacks the fork, which is its
+    /// last entry.
+    pub(super) fn is_complete(&self) -> bool {
+        self.0.contains_key(&FORK)
+    }
+
     /// Returns whether this lineage surely has the founding and the force of an earlier one. Lineages of
-    /// unrelated clusters may fit too, but have no incarnation in common. A file that was cut short
-    /// lacks the fork, which is its last entry.
+    /// unrelated clusters may fit too, but have no incarnation in common.
     pub(super) fn continues(&self, earlier: &Self) -> bool {
         let is_shared = |key: &u64| ![ORIGIN, FORK].contains(key) && self.0.contains_key(key);
-        self.fits(earlier) && earlier.0.contains_key(&FORK) && earlier.0.keys().any(is_shared)
+        self.fits(earlier) && earlier.is_complete() && earlier.0.keys().any(is_shared)
     }
 
     /// Returns whether the two have the same origin.

@@ -35,7 +35,8 @@
 //! 8. Data are set aside only once a quorum has all their committed entries, unless damage hides
 //!    that. They are deleted only once further data are set aside, and the cluster has provably
 //!    committed their whole log.
-//! 9. Members found a cluster only if all listed ones are there, and none knows of a cluster.
+//! 9. Members found a cluster only if all listed ones are there, and none knows of a cluster. A founder
+//!    without data completes a quorum only if all voters answer.
 
 mod admission;
 mod advice;
@@ -308,7 +309,8 @@ impl Lifecycle {
     /// Returns this member's answer to a survey.
     pub fn hello(&self) -> FoundingHello {
         let mut hello = self.bootstrap.hello();
-        hello.lineage = self.lineage.to_string();
+        // Damaged data may be the only ones that know a wiped founder from a late one.
+        hello.lineage = self.damage().map_or(&self.lineage, |damage| &damage.lineage).to_string();
         // A member that awaits its force must complete no quorum, or a rival would yield to its side.
         if self.why_withdrawn().is_some() || !self.marks.is_empty() || self.needs_force() {
             hello.incarnation = 0;

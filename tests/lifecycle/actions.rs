@@ -8,7 +8,10 @@ use metastore::{
     proto::{Identity, Member, Members},
 };
 
-use super::world::{Data, Disk, World, listed, url};
+use super::{
+    admission::applicant,
+    world::{Data, Disk, World, listed, url},
+};
 
 /// Number of rounds in which every doubt ends or begins, and every start gets as far as it can.
 const SETTLING_ROUNDS: usize = 6;
@@ -38,6 +41,10 @@ pub enum Action {
     Damage,
     /// Raises the CORRUPT alarm for it.
     Accuse,
+    /// Gives it `--auto-replace`, or takes that flag away.
+    SwitchHealing,
+    /// Changes the `--initial-cluster-state` of a founder.
+    SwitchPlan,
 }
 
 impl Action {
@@ -67,12 +74,18 @@ impl Action {
         Self::Damage,
         Self::Accuse,
     ];
+
+    /// Actions that are tried, beside those of healing, where the machines' flags differ.
+    const MIXED_FLAGS: [Self; 3] = [Self::Import, Self::SwitchHealing, Self::SwitchPlan];
 }
 
 impl World {
     /// Returns the actions that are tried in this world.
-    pub fn actions(&self) -> [Action; 10] {
-        if self.heals() { Action::HEALING } else { Action::ALL }
+    pub fn actions(&self) -> Vec<Action> {
+        if self.has_mixed_flags {
+            return [&Action::HEALING[..], &Action::MIXED_FLAGS].concat();
+        }
+        Vec::from(if self.heals() { Action::HEALING } else { Action::ALL })
     }
 
     /// Carries out an action. Returns `false` if it is impossible or changes nothing.
@@ -101,6 +114,12 @@ impl World {
             Action::Import => self.restore(at, self.imported.clone(), b"etcd"),
             Action::Force => self.data(at).is_some(),
             Action::Add => self.add(at),
+            Action::SwitchHealing => {
+                let flag = &mut self.machines[at].flags.applicant;
+                *flag = flag.is_none().then(|| applicant(at));
+                true
+            }
+            Action::SwitchPlan => self.switch_plan(at),
         };
         if is_possible {
             self.machines[at].flags.force = action == Action::Force;
@@ -158,6 +177,17 @@ impl World {
                 self.act(if is_forcing { Action::Force } else { Action::Start }, at);
             }
         }
+    }
+
+    fn switch_plan(&mut self, at: usize) -> bool {
+        let flags = &mut self.machines[at].flags;
+        let is_founder = machine::member(&self.founders, flags.id).is_some();
+        flags.plan = match flags.plan {
+            Plan::Join if is_founder => Plan::Majority(self.founders.clone()),
+            Plan::Majority(_) => Plan::Join,
+            _ => return false,
+        };
+        true
     }
 
     fn put_back(&mut self, at: usize) -> bool {

@@ -24,19 +24,24 @@ const MAX_STEPS: usize = 12;
 /// Number of times that a world must settle until every member has had its turn to heal.
 const HEALING_ROUNDS: usize = 6;
 
+/// Returns the settings that `--auto-replace` gives a machine.
+pub fn applicant(at: usize) -> Applicant {
+    Applicant { name: String::new(), peer_urls: vec![url(at)], damage: None }
+}
+
 impl World {
     /// Gives every machine `--auto-replace`.
     pub fn with_healing(mut self) -> Self {
         self.caller_wait = 2;
         for (at, machine) in self.machines.iter_mut().enumerate() {
-            machine.flags.applicant =
-                Some(Applicant { name: String::new(), peer_urls: vec![url(at)], damage: None });
+            machine.flags.applicant = Some(applicant(at));
         }
         self
     }
 
+    /// Returns whether every machine has `--auto-replace`.
     pub fn heals(&self) -> bool {
-        self.machines[0].flags.applicant.is_some()
+        self.machines.iter().all(|machine| machine.flags.applicant.is_some())
     }
 
     pub fn accuse(&mut self, at: usize) -> bool {
@@ -54,6 +59,9 @@ impl World {
         application: &Application,
         ticket_at_url: u64,
     ) -> Result<Admission, String> {
+        if self.machines[host].flags.applicant.is_none() {
+            return Err("the leader runs without --auto-replace".to_owned());
+        }
         for _ in 0..MAX_STEPS {
             // This stands for the linearizable read.
             if !self.commit(host, |_| {}) {

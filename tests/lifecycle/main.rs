@@ -11,6 +11,7 @@ mod changed_flags;
 mod healing;
 mod listings;
 mod misplaced;
+mod mixed_flags;
 mod older_copies;
 mod one_way;
 mod overlapping_forces;
@@ -116,7 +117,9 @@ fn explore(
     trace: &RefCell<Vec<String>>,
 ) -> u64 {
     let mut checked = 0;
-    for (action, at) in before.all().flat_map(|at| before.actions().map(|action| (action, at))) {
+    let actions = before.actions();
+    for (action, at) in before.all().flat_map(|at| actions.iter().map(move |action| (*action, at)))
+    {
         let still_required = required.filter(|required| *required != action);
         if depth == 1 && still_required.is_some() {
             continue;

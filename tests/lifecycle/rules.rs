@@ -3,7 +3,7 @@
 use metastore::{
     lifecycle::{Effect, Mark},
     machine,
-    proto::Member,
+    proto::{Identity, Member, Members},
 };
 
 use super::{
@@ -15,9 +15,12 @@ use super::{
 const MAX_STEPS: usize = 12;
 
 impl World {
-    /// Checks rules 2 to 4 on an effect.
+    /// Checks rules 2 to 4 on an effect, and that a founding hides no writes.
     pub fn check_effect(&self, at: usize, effect: &Effect) {
         let machine = &self.machines[at];
+        if let Effect::FoundByMajority(identity, founders) = effect {
+            self.check_no_witness_is_passed_over(at, identity, founders);
+        }
         let Some(data) = self.data(at) else { return };
         let text = match effect {
             Effect::Mark(Mark::FoundedTwice | Mark::Superseded(_)) => {
@@ -48,6 +51,27 @@ impl World {
         let replaces = ["new id", "empty"].iter().any(|words| text.contains(words));
         let is_safe = !text.contains("delete") && (!replaces || text.contains("keep"));
         assert!(is_safe, "rule 4: {at} has data, and says: {text}");
+    }
+
+    /// Checks that a wiped founder hides no writes of a founder that knew it. That one must be out of its
+    /// reach, and with `--auto-replace` even that is not enough. A side that works may outrank it.
+    fn check_no_witness_is_passed_over(&self, at: usize, own: &Identity, founders: &Members) {
+        let is_in_reach = |other| self.reaches(at, other);
+        if self.all().any(|peer| self.has_quorum(peer, is_in_reach)) {
+            return;
+        }
+        let must_ask_all = self.machines[at].flags.applicant.is_some();
+        for other in founders.members.iter().map(|founder| machine_at(&founder.peer_url)) {
+            let disk = &self.machines[other].disk;
+            let is_witness = disk.data.as_ref().or(disk.damaged.as_ref()).is_some_and(|data| {
+                let met = data.met.get(&own.member_id);
+                data.identity.cluster_id == own.cluster_id
+                    && data.log.len() > 1
+                    && met.is_some_and(|incarnation| *incarnation != own.incarnation)
+            });
+            let is_passed_over = is_witness && (must_ask_all || is_in_reach(other));
+            assert!(!is_passed_over, "{at} takes part again, and hides the writes of {other}");
+        }
     }
 
     /// Checks rules 1 to 4 on a settled world.

@@ -234,6 +234,8 @@ pub struct World {
     pub caller_wait: u32,
     /// Whether a partition is a firewall, which lets the calls of one side through.
     pub has_one_way_cuts: bool,
+    /// Whether operators change `--auto-replace` and `--initial-cluster-state` on single machines.
+    pub has_mixed_flags: bool,
     pub now: Duration,
     serial: u64,
 }
@@ -293,6 +295,7 @@ impl World {
             replacement_limit: usize::MAX,
             caller_wait: 0,
             has_one_way_cuts: false,
+            has_mixed_flags: false,
             now: Duration::ZERO,
             serial: 100,
         }
@@ -354,6 +357,11 @@ impl World {
         let seed = self.serial() << 32;
         let machine = &mut self.machines[at];
         machine.has_crashed = false;
+        // Only a member that heals itself stays up with damaged data.
+        if machine.disk.damaged.is_some() && machine.flags.applicant.is_none() {
+            machine.process = None;
+            return;
+        }
         if machine.disk.stored.agreement.incarnation == 0 {
             machine.disk.stored.agreement.incarnation = seed;
         }

@@ -111,6 +111,7 @@ enum Check {
     Listings,
     ReusedMachines,
     Healing,
+    MixedFlags,
     MachineModel,
     MachineScripts,
     ReplicaScripts,
@@ -126,7 +127,7 @@ enum Check {
 }
 
 impl Check {
-    const ALL: [Self; 22] = [
+    const ALL: [Self; 23] = [
         Self::Simulator,
         Self::Lifecycle,
         Self::OlderCopies,
@@ -137,6 +138,7 @@ impl Check {
         Self::Listings,
         Self::ReusedMachines,
         Self::Healing,
+        Self::MixedFlags,
         Self::MachineModel,
         Self::MachineScripts,
         Self::ReplicaScripts,
@@ -164,6 +166,7 @@ impl Check {
             Self::Listings => "lifecycle::listings::",
             Self::ReusedMachines => "lifecycle::reused_machines::",
             Self::Healing => "lifecycle::healing::",
+            Self::MixedFlags => "lifecycle::mixed_flags::the_rules_hold_beside_a_member",
             Self::MachineModel => "machine_model::the_state_machine_in_memory_matches_the_model",
             Self::MachineScripts => "machine_scripts::",
             Self::ReplicaScripts => "replica_scripts::",
@@ -191,6 +194,7 @@ impl Check {
             Self::Listings => "listings",
             Self::ReusedMachines => "reused_machines",
             Self::Healing => "healing",
+            Self::MixedFlags => "mixed_flags",
             Self::MachineModel => "machine_model",
             Self::MachineScripts => "machine_scripts",
             Self::ReplicaScripts => "replica_scripts",
@@ -247,6 +251,7 @@ impl Check {
             | Mutant::ReplaceWithoutQuorum
             | Mutant::ReplaceTwoAtOnce
             | Mutant::FoundWithoutAll => Self::Healing,
+            Mutant::FollowWithoutAll | Mutant::IgnoreDamagedLineage => Self::MixedFlags,
             Mutant::CorruptWithoutMajority => Self::Comparison,
             Mutant::ServeDespiteCorruption => Self::MarkedCorrupt,
             Mutant::AnswerBeforeApplied => Self::OwnWrites,

@@ -184,6 +184,10 @@ mutants! {
     ReplaceTwoAtOnce,
     /// With `--auto-replace`, a majority of empty members founds a cluster while others are absent.
     FoundWithoutAll,
+    /// With `--auto-replace`, an empty founder completes a quorum while a voter is absent.
+    FollowWithoutAll,
+    /// An empty founder passes for a late one although damaged data know its earlier incarnation.
+    IgnoreDamagedLineage,
 
     // Reads.
     /// The leader serves reads by its lease, without a confirmation of its leadership.

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use super::site::Site;
+use super::{Running, site::Site};
 
 const HEAL: &str = "--auto-replace";
 
@@ -53,4 +53,51 @@ async fn a_majority_of_empty_members_waits_for_the_rest() {
     site.ready(0).await;
     assert_eq!(ids(&site).await.len(), 3);
     assert!((0..3).all(|member| !site.log(member).contains("under the new id")));
+}
+
+/// Lets members 0 and 1 write, wipes member 1, and stops both. Returns member 2, which has never met it.
+async fn wipe_founder_that_member_2_has_missed(site: &Site) -> Running {
+    let founders = [site.start(0, &[&site.cluster(3)]), site.start(2, &[&site.cluster(3)])];
+    site.ready(0).await;
+    site.ready(2).await;
+    let [witness, absent] = founders;
+    drop(absent);
+    let late = site.serve(1, &[&site.cluster(3)]).await;
+    site.endpoint(1).put("key", "acknowledged").await;
+    drop(late);
+    drop(witness);
+    fs::remove_dir_all(site.place.path("m1.etcd/member")).expect("wipe");
+    let lagging = site.start(2, &[HEAL, &site.cluster(3)]);
+    site.logged(2, "listening for members").await;
+    lagging
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_wiped_founder_does_not_pass_for_a_late_one_while_its_witness_is_down() {
+    let site = Site::new();
+    let _lagging = wipe_founder_that_member_2_has_missed(&site).await;
+    let _wiped = site.start(1, &[HEAL, &site.cluster(3)]);
+    site.logged(1, &format!("waiting for {}; with --auto-replace", site.peer_url(0))).await;
+    let _witness = site.start(0, &[HEAL, &site.cluster(3)]);
+    site.ready(1).await;
+    assert_eq!(site.endpoint(1).get("key").await.as_deref(), Some("acknowledged"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_wiped_founder_does_not_pass_for_a_late_one_while_its_witness_is_damaged() {
+    let site = Site::new();
+    let _lagging = wipe_founder_that_member_2_has_missed(&site).await;
+    let current = site.place.path("m0.etcd/member/metastore/raft/CURRENT");
+    let intact = fs::read(&current).expect("read");
+    fs::write(&current, "damaged").expect("write");
+    let witness = site.start(0, &[HEAL, &site.cluster(3)]);
+    site.logged(0, "listening for members").await;
+    let wiped = site.start(1, &[&site.cluster(3)]);
+    site.logged(1, "has reported damaged data").await;
+
+    drop(witness);
+    fs::write(&current, intact).expect("repair");
+    let _witness = site.serve(0, &[HEAL, &site.cluster(3)]).await;
+    site.ends(1, wiped, 1, "has already been bootstrapped").await;
+    assert_eq!(site.endpoint(2).get("key").await.as_deref(), Some("acknowledged"));
 }
