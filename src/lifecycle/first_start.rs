@@ -106,17 +106,7 @@ impl Lifecycle {
     }
 
     /// Returns whether this member must wait before it is the first to found the cluster.
-    fn awaits_founders(
-        &mut self,
-        own: &Report,
-        survey: &Survey,
-        effects: &mut Vec<Effect>,
-    ) -> bool {
-        // That founder may be restarting at the next survey.
-        if let Some(url) = restored_founder(own, survey) {
-            self.withdraw(advice::empty_beside_restored(&url), effects);
-            return true;
-        }
+    fn awaits_founders(&self, own: &Report, survey: &Survey, effects: &mut Vec<Effect>) -> bool {
         let needs_all = self.is_homeless() && !mutant!(FoundWithoutAll);
         if let Some(absent) = absent_founders(own, survey, needs_all) {
             effects.push(Effect::Warn(format!("the cluster is forming: waiting for {absent}")));
@@ -160,8 +150,8 @@ impl Lifecycle {
             && hello.incarnation == self.bootstrap.agreement().incarnation
     }
 
-    /// Stops an empty founder that sees its earlier cluster: as `rival`, as a real etcd, or under another
-    /// id. It stays up, because after a restart it would found as soon as that cluster is stopped.
+    /// Stops an empty founder that sees its earlier cluster: as `rival`, as a real etcd, restored, or under
+    /// another id. It stays up, because after a restart it would found as soon as that cluster is stopped.
     fn note_earlier_cluster(
         &mut self,
         own: &Report,
@@ -174,6 +164,8 @@ impl Lifecycle {
             self.withdraw(advice::cluster_without_quorum(id, rival), effects);
         } else if let Some(etcd) = self.etcd_of_cluster(own.members(), survey) {
             self.withdraw(advice::empty_beside_etcd(id, etcd), effects);
+        } else if let Some(url) = restored_founder(own, survey) {
+            self.withdraw(advice::empty_beside_restored(&url), effects);
         }
         self.earlier_cluster.learn(own, survey);
     }
@@ -447,15 +439,14 @@ fn silence<'a>(survey: &'a Survey, url: &str) -> &'a str {
     }
 }
 
-/// Returns the URL of a founder that waits with restored data, if this one has none. Its cluster id
-/// does not matter, because the restore may have been given another token.
+/// Returns the URL of a founder that waits with restored data. Its cluster id does not matter, because
+/// the restore may have been given another token.
 fn restored_founder(own: &Report, survey: &Survey) -> Option<String> {
     let is_restored = |peer: &Report| {
         peer.hello.cluster_id == 0 && peer.members().cluster_id != 0 && !peer.is_blank_founding()
     };
     let mut urls = entries(&own.members().members).map(|entry| entry.url);
-    let url = urls.find(|url| survey.answer(url).and_then(Result::ok).is_some_and(is_restored));
-    url.filter(|_| own.is_blank_founding())
+    urls.find(|url| survey.answer(url).and_then(Result::ok).is_some_and(is_restored))
 }
 
 /// Returns the founders that do not count and why, unless enough agree with this one: all of them

@@ -100,3 +100,16 @@ fn founders_that_heal_name_the_one_that_only_joins() {
     apply(&mut world, Action::SwitchPlan, 0);
     assert!(world.is_whole(), "rule 4: the advice does not work");
 }
+
+#[test]
+fn an_empty_founder_completes_no_quorum_against_a_restored_one() {
+    for with_healing in [&[][..], &[0, 1, 2]] {
+        let mut world = missed_founder(with_healing);
+        apply(&mut world, Action::Restore, 0);
+        apply(&mut world, Action::Wipe, 1);
+        assert!(world.data(1).is_none(), "an empty store displaces the restored one");
+        assert!(world.process_mut(1).warning.contains("restore this member too"), "rule 3");
+        apply(&mut world, Action::Restore, 1);
+        assert!(world.serves(0) && world.serves(1), "rule 4: the advice does not work");
+    }
+}
