@@ -25,10 +25,6 @@ pub(super) const JOIN_NEEDS_QUORUM: &str = "it has no quorum at the moment, and 
     only once it has joined; start the members that are down, or if they are lost, start the one with \
     the newest data once with --force-new-cluster, and add this member again";
 
-/// Reason why a listed member that answers does not count for a founding.
-pub(super) const NO_FOUNDER: &str = "it waits to join a cluster: start that cluster's members; if \
-    there is none, keep any data that it has aside, and start it with --initial-cluster-state=new";
-
 /// Returns an id as its users write it: in hexadecimal if it was derived as in etcd.
 pub(super) fn name(id: u64) -> String {
     if id > u64::from(u32::MAX) { format!("{id:x}") } else { id.to_string() }
@@ -143,6 +139,17 @@ pub(super) fn empty_beside_damaged(url: &str) -> String {
          them, and start that cluster's members or restore a back-up; to go on without their writes, \
          stop that member and start the waiting members again without --auto-replace"
     )
+}
+
+/// Explains why a listed member that answers does not count for the founding of `own`.
+pub(super) fn only_joins(own: &Report) -> &'static str {
+    if own.is_blank_founding() {
+        "it waits to join a cluster: start that cluster's members; if there is none, keep any data \
+         that it has aside, and start it with --initial-cluster-state=new"
+    } else {
+        "it waits to join, which needs a quorum: keep any data that it has aside, and restore or \
+         import that member too"
+    }
 }
 
 pub(super) fn silent_voters(silent: &str) -> String {

@@ -13,7 +13,7 @@ use super::{
     entries,
 };
 use crate::{
-    config::ClusterEntry,
+    config::{ClusterEntry, is_https},
     error::Fatal,
     machine,
     proto::{FoundingRecord, JoinResponse, Member, Members, join_response::Refusal},
@@ -123,10 +123,11 @@ impl Lifecycle {
         let has_answered = |url: &String| survey.answer(url).is_some_and(|answer| answer.is_ok());
         let others = members.members.iter().filter(|it| !it.learner && it.id != self.options.id);
         let silent = others.filter(|voter| !voter.peer_urls().iter().any(has_answered));
-        let urls = Vec::from_iter(silent.map(|voter| voter.peer_url.as_str()));
-        let must_wait = self.is_homeless() && !urls.is_empty() && !mutant!(FollowWithoutAll);
+        let describe = |it: &Member| format!("{} ({})", it.peer_url, silence(survey, &it.peer_url));
+        let causes = Vec::from_iter(silent.map(describe));
+        let must_wait = self.is_homeless() && !causes.is_empty() && !mutant!(FollowWithoutAll);
         if must_wait {
-            effects.push(Effect::Warn(advice::silent_voters(&urls.join(", "))));
+            effects.push(Effect::Warn(advice::silent_voters(&causes.join(", "))));
         }
         must_wait
     }
@@ -435,6 +436,9 @@ fn silence<'a>(survey: &'a Survey, url: &str) -> &'a str {
         Some(Ok(peer)) if peer.hello.applied_index > 0 => {
             "it is not in the cluster that has listed this member; if that was a leftover, restart this member"
         }
+        None if !is_https(url) => {
+            "not asked: a member with only https:// URLs asks none at http://"
+        }
         _ => "it is starting",
     }
 }
@@ -460,7 +464,7 @@ fn absent_founders(own: &Report, survey: &Survey, needs_all: bool) -> Option<Str
         let peer = survey.answer(&url).and_then(Result::ok);
         let why = match peer.filter(|peer| !peer.is_etcd()) {
             None => silence(survey, &url),
-            Some(peer) if peer.members().cluster_id == 0 => advice::NO_FOUNDER,
+            Some(peer) if peer.members().cluster_id == 0 => advice::only_joins(own),
             Some(peer) if peer.members().cluster_id != founders.cluster_id => {
                 "cluster ID mismatch: compare --initial-cluster and its token"
             }

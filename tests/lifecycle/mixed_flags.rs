@@ -5,7 +5,7 @@ use metastore::lifecycle::Lineage;
 
 use super::{
     Action, Shape, World, empty, explore, explore_all, healing::healing, misplaced::apply, setting,
-    traced, walks,
+    traced, walks, world::url,
 };
 
 const SHAPES: [Shape; 3] = [(3, 3, false), (3, 1, false), (5, 3, false)];
@@ -112,4 +112,24 @@ fn an_empty_founder_completes_no_quorum_against_a_restored_one() {
         apply(&mut world, Action::Restore, 1);
         assert!(world.serves(0) && world.serves(1), "rule 4: the advice does not work");
     }
+}
+
+#[test]
+fn a_restored_founder_advises_a_restore_of_those_that_only_join() {
+    let mut world = mixed((3, 3, false));
+    (1..3).for_each(|at| apply(&mut world, Action::SwitchPlan, at));
+    apply(&mut world, Action::Restore, 0);
+    assert!(world.process_mut(0).warning.contains("restore or import that member"), "rule 3");
+    apply(&mut world, Action::Restore, 1);
+    world.heal();
+    assert!(world.is_whole(), "rule 4: the advice does not work");
+}
+
+#[test]
+fn a_founder_with_tls_says_that_it_has_not_asked_a_plain_voter() {
+    let mut world = missed_founder(&[0, 1, 2]);
+    let secure_url = url(1).replace("http", "https");
+    world.machines[1].flags.applicant.as_mut().expect("the flag").peer_urls = vec![secure_url];
+    apply(&mut world, Action::Wipe, 1);
+    assert!(world.process_mut(1).warning.contains("asks none at http://"), "rule 3");
 }

@@ -77,7 +77,8 @@ async fn a_wiped_founder_does_not_pass_for_a_late_one_while_its_witness_is_down(
     let site = Site::new();
     let _lagging = wipe_founder_that_member_2_has_missed(&site).await;
     let _wiped = site.start(1, &[HEAL, &site.cluster(3)]);
-    site.logged(1, &format!("waiting for {}; with --auto-replace", site.peer_url(0))).await;
+    site.logged(1, &format!("waiting for {} (", site.peer_url(0))).await;
+    site.logged(1, "completes a quorum only if all voters answer").await;
     let _witness = site.start(0, &[HEAL, &site.cluster(3)]);
     site.ready(1).await;
     assert_eq!(site.endpoint(1).get("key").await.as_deref(), Some("acknowledged"));
