@@ -423,12 +423,9 @@ impl Parts {
             socket_urls: sockets.tcp_urls(&self.url_in_use(url, known)),
             logger: self.logger.clone(),
         };
-        let bound = sockets.tcp_urls(url).join(", ");
+        let addresses = Vec::from_iter(sockets.addresses().map(|(address, _)| address)).join(", ");
         self.peer_port.get_or_init(|| port).serve(sockets, self.cancel.clone())?;
-        match bound.is_empty() || bound == url {
-            true => slog::info!(self.logger, "listening for members on {url}"),
-            false => slog::info!(self.logger, "listening for members on {bound}; peer URL: {url}"),
-        }
+        slog::info!(self.logger, "listening for members on {addresses}; peer URL: {url}");
         Ok(())
     }
 

@@ -88,6 +88,7 @@ async fn members_replicate_over_unix_sockets() {
         place.logged(&format!("log-{number}"), READY).await;
         Endpoint::new(1, port).put("key", &number.to_string()).await;
     }
+    place.logged("log-0", "listening for members on peer:0; peer URL: unix://peer:0").await;
     fs::write(place.path("file:1"), "kept").expect("write a file");
     for taken in ["unix://peer:0", "unix://file:1"] {
         assert_refused(place.with_flags(&alone(taken)), 1, "already in use");

@@ -310,7 +310,8 @@ async fn a_copy_does_not_take_the_older_list_of_a_peer_for_a_move() {
     site.logged(1, "listening for members").await;
     let elsewhere = new_url();
     let _copy = start_at(&site, 0, &elsewhere);
-    site.logged(0, &format!("listening for members on {elsewhere}; peer URL: {moved}")).await;
+    let address = elsewhere.trim_start_matches("http://");
+    site.logged(0, &format!("listening for members on {address}; peer URL: {moved}")).await;
     // A member surveys its peers before it opens its first stream.
     site.logged(0, "established TCP streaming connection").await;
     // It calls the third member too, and could be the first to do so.
