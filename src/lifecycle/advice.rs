@@ -144,11 +144,12 @@ pub(super) fn empty_beside_damaged(url: &str) -> String {
 /// Explains why a listed member that answers does not count for the founding of `own`.
 pub(super) fn only_joins(own: &Report) -> &'static str {
     if own.is_blank_founding() {
-        "it waits to join a cluster: start that cluster's members; if there is none, keep any data \
-         that it has aside, and start it with --initial-cluster-state=new"
+        "it is no founder like this one: if it waits to join a cluster, start that cluster's members; \
+         otherwise keep any data that it has aside, and start it as etcd, with \
+         --initial-cluster-state=new"
     } else {
-        "it waits to join, which needs a quorum: keep any data that it has aside, and restore or \
-         import that member too"
+        "it is no founder, and can join only a quorum: keep any data that it has aside, and restore \
+         or import that member too"
     }
 }
 
@@ -163,8 +164,8 @@ pub(super) fn silent_voters(silent: &str) -> String {
 pub(super) fn empty_beside_restored(url: &str) -> String {
     format!(
         "the cluster is forming: waiting for {url} (it has restored data: restore this member too; \
-         to found an empty cluster instead, stop that member, keep its data aside, and start the \
-         waiting members again)"
+         to go on without those data instead, stop that member, keep its data aside, and start the \
+         waiting members again without --auto-replace)"
     )
 }
 

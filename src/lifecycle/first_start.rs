@@ -81,6 +81,7 @@ impl Lifecycle {
             // A restore is meant to replace a cluster. An empty disk may be an accident.
             self.note_earlier_cluster(&own, rivals.next(), survey, effects);
         }
+        // A side with a quorum does not end a withdrawal here: this vote could keep it alive in a restore.
         if self.withdrawal.is_some() {
             return;
         }
@@ -120,11 +121,8 @@ impl Lifecycle {
     /// Returns whether this member must wait before it follows a side that has no quorum without it.
     /// That side may have missed its whole earlier life, and the writes that it made with another voter.
     fn awaits_voters(&self, members: &Members, survey: &Survey, effects: &mut Vec<Effect>) -> bool {
-        let has_answered = |url: &String| survey.answer(url).is_some_and(|answer| answer.is_ok());
         let others = members.members.iter().filter(|it| !it.learner && it.id != self.options.id);
-        let silent = others.filter(|voter| !voter.peer_urls().iter().any(has_answered));
-        let describe = |it: &Member| format!("{} ({})", it.peer_url, silence(survey, &it.peer_url));
-        let causes = Vec::from_iter(silent.map(describe));
+        let causes = Vec::from_iter(others.filter_map(|it| absent_voter(it, members, survey)));
         let must_wait = self.is_homeless() && !causes.is_empty() && !mutant!(FollowWithoutAll);
         if must_wait {
             effects.push(Effect::Warn(advice::silent_voters(&causes.join(", "))));
@@ -486,4 +484,16 @@ fn absent_founders(own: &Report, survey: &Survey, needs_all: bool) -> Option<Str
     let count = voters.iter().filter(|id| agreed.contains(id)).count();
     let needed = if needs_all { voters.len() } else { voters.len() / 2 + 1 };
     (count < needed).then(|| Vec::from_iter(absent).join(", "))
+}
+
+/// Returns a voter's URL and why it does not count, unless it answers as a member of this cluster or of
+/// none. A member of another cluster may have this one's writes, restored or forced under another id.
+fn absent_voter(voter: &Member, members: &Members, survey: &Survey) -> Option<String> {
+    let urls = voter.peer_urls();
+    let why = match urls.iter().find_map(|url| survey.answer(url)?.ok()) {
+        None => silence(survey, &voter.peer_url),
+        Some(peer) if [0, members.cluster_id].contains(&peer.members().cluster_id) => return None,
+        Some(_) => "it answers for another cluster",
+    };
+    Some(format!("{} ({why})", voter.peer_url))
 }
