@@ -146,7 +146,7 @@ fn wiped_founders_wait_for_a_damaged_member_until_they_start_without_it() {
         apply(&mut world, action, 0);
         for at in 1..3 {
             assert!(world.data(at).is_none(), "{at} founds an empty store beside the last copy");
-            assert!(world.process_mut(at).warning.contains("damaged data"), "rule 3");
+            assert!(world.process_mut(at).warning.contains("has reported damaged data"), "rule 3");
         }
     }
     world.stop_all();

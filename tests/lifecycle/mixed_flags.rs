@@ -68,7 +68,7 @@ fn a_wiped_founder_waits_for_damaged_data_that_knew_it_or_cannot_tell() {
         apply(&mut world, Action::Wipe, 1);
         apply(&mut world, Action::Stop, 0);
         assert!(world.data(1).is_none() && !world.serves(2));
-        assert!(world.process_mut(1).warning.contains("damaged data"), "rule 3");
+        assert!(world.process_mut(1).warning.contains("has reported damaged data"), "rule 3");
 
         apply(&mut world, Action::Stop, 1);
         apply(&mut world, Action::Start, 1);
