@@ -10,7 +10,8 @@ use metastore::{
 
 use super::{
     admission::applicant,
-    world::{Data, Disk, World, listed, url},
+    disk::{Data, Disk},
+    world::{World, listed, url},
 };
 
 /// Number of rounds in which every doubt ends or begins, and every start gets as far as it can.

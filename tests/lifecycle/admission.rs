@@ -15,7 +15,8 @@ use metastore::{
 
 use super::{
     actions::Action,
-    world::{Data, World, machine_at, url},
+    disk::Data,
+    world::{World, machine_at, url},
 };
 
 /// More commands than any admission needs.

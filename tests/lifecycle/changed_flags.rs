@@ -7,10 +7,12 @@ use metastore::{
 };
 
 use super::{
-    Action, World, empty, grown,
+    Action, World,
+    disk::Disk,
+    empty, grown,
     misplaced::apply,
     traced,
-    world::{Disk, listed, url},
+    world::{listed, url},
 };
 
 /// Stops and wipes `machines`, and gives them the flags of a new cluster on `listed_machines`. Those derive

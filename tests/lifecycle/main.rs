@@ -8,6 +8,7 @@ mod actions;
 mod admission;
 mod beside_etcd;
 mod changed_flags;
+mod disk;
 mod healing;
 mod listings;
 mod misplaced;

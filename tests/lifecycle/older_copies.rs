@@ -5,11 +5,7 @@ use metastore::{
     raftlog::{DurableState, PeerStates},
 };
 
-use super::{
-    actions::Action,
-    empty, grown, healing,
-    world::{Data, World},
-};
+use super::{actions::Action, disk::Data, empty, grown, healing, world::World};
 
 /// Rolls back the machines `copies` after the last machine has led three writes, and lets them go on
 /// alone for longer than that, with a restart after each write. Returns the stopped machines. The

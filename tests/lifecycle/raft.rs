@@ -7,7 +7,10 @@ use metastore::{
     proto::{Alarms, JoinResponse, Member, Members, join_response::Refusal},
 };
 
-use super::world::{Data, Entry, World, machine_at, url};
+use super::{
+    disk::{Data, Entry},
+    world::{World, machine_at, url},
+};
 
 impl World {
     /// Opens a stream as the peer port does. Returns whether the member `id` reads it.

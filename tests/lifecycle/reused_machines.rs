@@ -7,9 +7,10 @@ use metastore::{
 
 use super::{
     actions::Action,
+    disk::Disk,
     healing::healing,
     misplaced::apply,
-    world::{Disk, World, listed, url},
+    world::{World, listed, url},
 };
 
 /// Machines of the first cluster, whose flags name the machines 0 to 2.

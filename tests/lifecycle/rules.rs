@@ -8,7 +8,8 @@ use metastore::{
 
 use super::{
     actions::Action,
-    world::{Data, World, machine_at},
+    disk::Data,
+    world::{World, machine_at},
 };
 
 /// More durable steps than any start has.
