@@ -22,10 +22,7 @@ const SUPERSEDED: &str = "that another member has made with --force-new-cluster"
 
 /// Starts some of three founders, and puts a value.
 async fn found<const N: usize>(site: &Site, members: [usize; N], value: &str) -> [Running; N] {
-    let running = members.map(|member| site.start(member, &[&site.cluster(3)]));
-    for member in members {
-        site.ready(member).await;
-    }
+    let running = site.found(members).await;
     put_durably(site, members[0], value).await;
     running
 }
@@ -34,10 +31,6 @@ async fn found<const N: usize>(site: &Site, members: [usize; N], value: &str) ->
 async fn put_durably(site: &Site, member: usize, value: &str) {
     site.endpoint(member).put("key", value).await;
     site.endpoint(member).put("next", "").await;
-}
-
-fn wipe(site: &Site, member: usize) {
-    fs::remove_dir_all(site.place.path(&format!("m{member}.etcd"))).expect("wipe the data");
 }
 
 /// Waits until a member is in doubt for this cause, and checks that it acknowledges nothing.
@@ -85,7 +78,7 @@ async fn grow(site: &Site, member: usize) -> Running {
 async fn a_member_stays_out_of_a_second_founding_and_keeps_its_data() {
     let site = Site::new();
     drop(found(&site, [0, 1], "old").await);
-    wipe(&site, 1);
+    site.wipe(1);
     let _second_founding = found(&site, [1, 2], "new").await;
     let leftover = site.start(0, &[]);
     doubts(&site, 0, FOUNDED_TWICE).await;
@@ -111,7 +104,7 @@ async fn a_member_stays_out_of_a_second_founding_and_keeps_its_data() {
 async fn a_leftover_member_does_not_keep_a_majority_from_starting() {
     let site = Site::new();
     drop(found(&site, [0, 1], "old").await);
-    wipe(&site, 1);
+    site.wipe(1);
     drop(found(&site, [1, 2], "new").await);
     let _leftover = site.start(0, &[]);
     site.logged(0, "listening for members").await;
@@ -153,7 +146,7 @@ async fn wiped_founders_wait_while_the_last_member_with_data_runs() {
     let site = Site::new();
     let [_survivor, wiped] = found(&site, [0, 1], "value").await;
     drop(wiped);
-    wipe(&site, 1);
+    site.wipe(1);
     let _empty = site.start(1, &[&site.cluster(3)]);
     let cause = "belongs to an earlier founding, which has no quorum";
     site.logged(1, cause).await;
@@ -176,7 +169,7 @@ async fn wiped_founders_wait_for_a_member_that_their_flags_lack() {
     site.endpoint(0).put("key", "old").await;
     let _added = grow(&site, 3).await;
     drop(founders);
-    (0..2).for_each(|member| wipe(&site, member));
+    (0..2).for_each(|member| site.wipe(member));
     // One by one, so that no deadline decides. The model has founders that start at once.
     let mut wiped = Vec::new();
     for member in 0..2 {
@@ -195,7 +188,7 @@ async fn a_wiped_sole_founder_yields_for_good_but_only_to_a_quorum() {
     let _second = grow(&site, 1).await;
     let third = grow(&site, 2).await;
     drop(first);
-    wipe(&site, 0);
+    site.wipe(0);
     let wiped = site.start(0, &[]);
     doubts(&site, 0, FOUNDED_TWICE).await;
     serves(&site, 1, "old").await;
@@ -221,7 +214,7 @@ async fn a_cluster_of_one_in_doubt_can_be_read_with_a_password() {
     let _second = grow(&site, 1).await;
     let third = grow(&site, 2).await;
     drop((first, third));
-    wipe(&site, 0);
+    site.wipe(0);
     let _wiped = site.serve(0, &["--bcrypt-cost=4"]).await;
     site.endpoint(0).put("key", "only copy").await;
     site.call(0, "auth/user/add", json!({"name": "root", "password": "word"})).await;
@@ -251,7 +244,7 @@ async fn two_sides_with_a_quorum_both_stop_until_one_is_stopped() {
     let _third = grow(&site, 2).await;
     site.endpoint(1).put("key", "newer").await;
     drop(first);
-    wipe(&site, 0);
+    site.wipe(0);
     // A restore under the same ids is deliberate, so it is not the obvious accident.
     let restore = format!(
         "snapshot restore backup.db --data-dir m0.etcd --name m0 {} --initial-advertise-peer-urls {}",
@@ -313,7 +306,7 @@ async fn a_forced_cluster_grows_again() {
     let site = Site::new();
     drop(found(&site, [0, 1], "value").await);
     let _forced = site.serve(0, &[FORCE, LENIENT]).await;
-    wipe(&site, 1);
+    site.wipe(1);
     let joined = grow(&site, 1).await;
     drop(joined);
     let _again = site.start(1, &[]);
@@ -440,7 +433,7 @@ async fn wiped_founders_with_another_cluster_id_found_nothing_beside_a_survivor(
     let site = Site::new();
     let [survivor, second, third] = found(&site, [0, 1, 2], "old").await;
     drop((second, third));
-    wipe(&site, 1);
+    site.wipe(1);
     // A new machine has taken the third one's place in the flags.
     let list = format!("{},m3={}", site.cluster(2), site.peer_url(3));
     let _empty = [1, 3].map(|member| site.start(member, &[&list]));
@@ -452,7 +445,7 @@ async fn wiped_founders_with_another_cluster_id_found_nothing_beside_a_survivor(
 
     // Once the last copy is gone, the others need no restart.
     drop(survivor);
-    wipe(&site, 0);
+    site.wipe(0);
     let _last = site.start(0, &[&list]);
     for member in [0, 1, 3] {
         site.ready(member).await;
@@ -466,7 +459,7 @@ async fn wiped_members_found_nothing_beside_the_replacement_of_their_only_founde
     let added = [grow(&site, 1).await, grow(&site, 2).await];
     let founder_id = site.members(0).await[0]["ID"].clone();
     drop(founder);
-    wipe(&site, 0);
+    site.wipe(0);
     // The strict check refuses a change until the other two have been connected for a while.
     let change = async |method: &str, request| {
         let accepted = async || {
@@ -480,7 +473,7 @@ async fn wiped_members_found_nothing_beside_the_replacement_of_their_only_founde
     let _survivor = site.serve(0, &[&site.cluster(3), EXISTING]).await;
 
     drop(added);
-    (1..3).for_each(|member| wipe(&site, member));
+    (1..3).for_each(|member| site.wipe(member));
     let _empty = [1, 2].map(|member| site.start(member, &[&site.cluster(3)]));
     for member in [1, 2] {
         site.logged(member, &format!("{} runs in cluster", site.peer_url(0))).await;

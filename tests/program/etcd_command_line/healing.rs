@@ -57,16 +57,13 @@ async fn a_majority_of_empty_members_waits_for_the_rest() {
 
 /// Lets members 0 and 1 write, wipes member 1, and stops both. Returns member 2, which has never met it.
 async fn wipe_founder_that_member_2_has_missed(site: &Site) -> Running {
-    let founders = [site.start(0, &[&site.cluster(3)]), site.start(2, &[&site.cluster(3)])];
-    site.ready(0).await;
-    site.ready(2).await;
-    let [witness, absent] = founders;
+    let [witness, absent] = site.found([0, 2]).await;
     drop(absent);
     let late = site.serve(1, &[&site.cluster(3)]).await;
     site.endpoint(1).put("key", "acknowledged").await;
     drop(late);
     drop(witness);
-    fs::remove_dir_all(site.place.path("m1.etcd/member")).expect("wipe");
+    site.wipe(1);
     let lagging = site.start(2, &[HEAL, &site.cluster(3)]);
     site.logged(2, "listening for members").await;
     lagging

@@ -96,7 +96,7 @@ async fn a_majority_starts_the_cluster_and_a_wiped_founder_stays_out() {
     eventually("a healthy cluster", async || add(&site, 3, true).await.get("member").map(drop))
         .await;
     drop(late);
-    fs::remove_dir_all(site.place.path("m2.etcd")).expect("wipe the data");
+    site.wipe(2);
     site.refuses(2, &[&list], "has already been bootstrapped").await;
 }
 

@@ -65,6 +65,20 @@ impl Site {
         running
     }
 
+    /// Deletes the data directory of a stopped member.
+    pub fn wipe(&self, member: usize) {
+        fs::remove_dir_all(self.place.path(&format!("m{member}.etcd"))).expect("wipe the data");
+    }
+
+    /// Starts some of three founders, and waits until they are ready.
+    pub async fn found<const N: usize>(&self, members: [usize; N]) -> [Running; N] {
+        let running = members.map(|member| self.start(member, &[&self.cluster(3)]));
+        for member in members {
+            self.ready(member).await;
+        }
+        running
+    }
+
     pub async fn ready(&self, member: usize) {
         self.logged(member, "ready to serve client requests").await;
     }
