@@ -230,11 +230,7 @@ impl World {
             if self.listed_by(leader, at).is_none()
                 && self.commit(leader, |it| it.members.push(added.clone()))
             {
-                assert_eq!(
-                    self.id_found_by(at, leader),
-                    Some(id),
-                    "rule 2: a joiner takes another id"
-                );
+                self.check_id_found_by(at, leader, id);
                 let listed = listed(&self.data_mut(leader).members());
                 let machine = &mut self.machines[at];
                 let plan = Plan::Join;

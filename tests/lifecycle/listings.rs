@@ -10,12 +10,26 @@ use super::{
 
 impl World {
     /// Returns the id that a joiner finds at the members which `host` reaches.
-    pub fn id_found_by(&mut self, joiner: usize, host: usize) -> Option<u64> {
+    fn id_found_by(&mut self, joiner: usize, host: usize) -> Option<u64> {
         let others = self.all().filter(|peer| *peer != joiner);
         let listing = search(joiner, others, |peer| {
             self.reaches(host, peer).then(|| Report::new(self.lifecycle(peer).hello(), None))
         });
         listing.map(|listing| listing.own.id)
+    }
+
+    /// Checks that a joiner finds the id under which `host` has added it. If a second side with a quorum
+    /// has added its URL too, nothing tells which one is meant.
+    pub fn check_id_found_by(&mut self, joiner: usize, host: usize, added_id: u64) {
+        let found = self.id_found_by(joiner, host).expect("rule 2: a joiner finds no id");
+        let own = self.data(host).expect("a leader");
+        let is_awaited_by_second_side = self.all().any(|other| {
+            self.data(other).is_some_and(|data| !Self::are_allies(own, data))
+                && self.listed_by(other, joiner) == Some(found)
+                && self.has_quorum(other, |voter| self.reaches(host, voter))
+        });
+        let is_right = found == added_id || is_awaited_by_second_side;
+        assert!(is_right, "rule 2: {joiner} takes the id {found}, and not {added_id}");
     }
 }
 
@@ -95,5 +109,21 @@ fn another_cluster_on_a_listed_machine_gives_a_joiner_no_id() {
         assert!(world.act(Action::Remove, JOINER));
         world.settle();
         assert!(found_in(&mut world).is_none());
+    }
+}
+
+#[test]
+fn a_joiner_that_two_clusters_have_added_takes_the_id_from_the_one_in_its_flags() {
+    let (mut world, first, second) = worlds(3).next().expect("a cluster");
+    world.stop_all();
+    assert!(world.act(Action::Cut, JOINER));
+    for host in [first, second] {
+        assert!(world.act(Action::Force, host) && world.act(Action::Add, JOINER));
+    }
+    assert_ne!(world.listed_by(first, JOINER), world.listed_by(second, JOINER));
+    for host in [first, second] {
+        let answer = |peer| Some(Report::new(world.lifecycle(peer).hello(), None));
+        let found = search(JOINER, [host], answer).expect("a listing");
+        assert_eq!(Some(found.own.id), world.listed_by(host, JOINER));
     }
 }

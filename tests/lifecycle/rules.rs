@@ -138,7 +138,7 @@ impl World {
     }
 
     /// Returns whether a majority of a member's voters is on its side, and `counts`.
-    fn has_quorum(&self, at: usize, counts: impl Fn(usize) -> bool) -> bool {
+    pub fn has_quorum(&self, at: usize, counts: impl Fn(usize) -> bool) -> bool {
         let Some(own) = self.data(at).filter(|_| counts(at)) else { return false };
         let members = own.members();
         let is_present = |id: &&u64| {
