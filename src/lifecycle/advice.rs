@@ -39,7 +39,7 @@ fn hexadecimal_hint(id: u64) -> String {
 }
 
 /// Returns a member's id with its peer URL.
-fn place(member: &Report) -> String {
+pub(super) fn place(member: &Report) -> String {
     let id = member.hello.member_id;
     match machine::member(member.members(), id) {
         Some(listed) => format!("member {} at {}", name(id), listed.peer_url),
@@ -166,6 +166,14 @@ pub(super) fn empty_beside_restored(url: &str) -> String {
         "the cluster is forming: waiting for {url} (it has restored data: restore this member too; \
          to go on without those data instead, stop that member, keep its data aside, and start the \
          waiting members again without --auto-replace)"
+    )
+}
+
+pub(super) fn withdrawn_beside_quorum(met: &str) -> String {
+    format!(
+        "this member has met {met}, and the other founders have since had a quorum without those data, \
+         perhaps with an empty store; keep those data, and check what the others serve; if theirs is \
+         the side to keep, restart this member"
     )
 }
 

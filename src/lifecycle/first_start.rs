@@ -71,6 +71,11 @@ impl Lifecycle {
         let has_working_side = running.clone().any(is_awaited);
         if has_working_side {
             self.earlier_cluster.forget();
+            // The first advice may be harmful by now, so it does not return if this quorum is lost.
+            if let Some(met) = self.met_data.take() {
+                self.withdrawal = None;
+                self.withdraw(advice::withdrawn_beside_quorum(&met), effects);
+            }
         } else if let Some(rival) = rivals.clone().find(|rival| survey.has_quorum(rival, None)) {
             let id = self.options.id;
             return effects.push(Effect::Refuse(match rival.lineage.shares_origin(&own.lineage) {
@@ -81,8 +86,9 @@ impl Lifecycle {
             // A restore is meant to replace a cluster. An empty disk may be an accident.
             self.note_earlier_cluster(&own, rivals.next(), survey, effects);
         }
-        // A side with a quorum does not end a withdrawal here: this vote could keep it alive in a restore.
-        if self.withdrawal.is_some() {
+        // A side with a quorum does not end a withdrawal: this vote could keep it alive in a restore. Nor
+        // does a member that returns without the data, because its volume may not be mounted.
+        if self.withdrawal.is_some() && !mutant!(ForgetRestoredFounder) {
             return;
         }
         if let Some(why) = self.earlier_cluster.warning() {
@@ -159,12 +165,21 @@ impl Lifecycle {
         effects: &mut Vec<Effect>,
     ) {
         let id = self.options.id;
+        let etcd = self.etcd_of_cluster(own.members(), survey);
+        let mut withdraw = |met: String, why: String| {
+            if self.withdrawal.is_none() {
+                self.met_data = Some(met);
+            }
+            self.withdraw(why, effects);
+        };
         if let Some(rival) = rival {
-            self.withdraw(advice::cluster_without_quorum(id, rival), effects);
-        } else if let Some(etcd) = self.etcd_of_cluster(own.members(), survey) {
-            self.withdraw(advice::empty_beside_etcd(id, etcd), effects);
+            let met = format!("an earlier founding in {}", advice::place(rival));
+            withdraw(met, advice::cluster_without_quorum(id, rival));
+        } else if let Some(etcd) = etcd {
+            let met = format!("a real etcd as {}", advice::place(etcd));
+            withdraw(met, advice::empty_beside_etcd(id, etcd));
         } else if let Some(url) = restored_founder(own, survey) {
-            self.withdraw(advice::empty_beside_restored(&url), effects);
+            withdraw(format!("restored data at {url}"), advice::empty_beside_restored(&url));
         }
         self.earlier_cluster.learn(own, survey);
     }

@@ -118,8 +118,6 @@ impl Lifecycle {
         let has_quorum = witnesses.iter().any(|peer| survey.has_quorum(peer, None));
         witnesses.retain(|peer| !has_quorum || survey.has_quorum(peer, None));
         if self.damage().is_none() && witnesses.iter().any(|peer| self.is_expected(peer, survey)) {
-            // A founder that has withdrawn prevents nothing once the others work without it.
-            self.withdrawal.take_if(|_| has_quorum);
             return true;
         }
         let Some(witness) = witnesses.first() else { return self.may_go_on_alone(effects) };
@@ -127,6 +125,7 @@ impl Lifecycle {
         self.options.plan = Plan::Join;
         // A member without data withdraws only from a founding.
         self.withdrawal = None;
+        self.met_data = None;
         self.earlier_cluster.forget();
         if !has_quorum {
             effects.push(Effect::Warn(advice::no_quorum_to_join(witness, survey, self.damage())));

@@ -139,7 +139,7 @@ impl Lineage {
     }
 
     /// Returns whether nothing shows that the two have different logs.
-    pub(super) fn fits(&self, other: &Self) -> bool {
+    pub fn fits(&self, other: &Self) -> bool {
         self.disputes(other).next().is_none()
     }
 

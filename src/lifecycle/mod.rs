@@ -109,6 +109,8 @@ pub struct Lifecycle {
     /// Reason why this member takes no part for the rest of this start. Its cause need not stay in
     /// sight: the only witness of a lost disk may be down for a moment.
     withdrawal: Option<String>,
+    /// Other data for which an empty founder has withdrawn, until it has seen its side with a quorum.
+    met_data: Option<String>,
     /// Empty unless this member is a founder without data.
     earlier_cluster: EarlierCluster,
     rivalry: Option<Rivalry>,
@@ -157,6 +159,7 @@ impl Lifecycle {
             awaits_callers: true,
             defers_force: false,
             withdrawal: None,
+            met_data: None,
             earlier_cluster: EarlierCluster::default(),
             rivalry: None,
             notice: None,
@@ -347,7 +350,7 @@ impl Lifecycle {
     /// Returns whether a stream with this lineage may be read. Stores the lineage of a member first.
     pub fn admit(&mut self, theirs: &Lineage, is_member: bool, effects: &mut Vec<Effect>) -> bool {
         let fits = self.lineage.fits(theirs);
-        if fits && is_member && self.lineage.merge(theirs) {
+        if fits && is_member && !mutant!(ForgetStreamLineage) && self.lineage.merge(theirs) {
             effects.push(Effect::StoreLineage(self.lineage.clone()));
         }
         fits

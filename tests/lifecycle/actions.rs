@@ -212,6 +212,8 @@ impl World {
         let Some(id) = own.filter(|_| is_possible).map(|own| own.id) else { return false };
         let incarnation = self.serial();
         let identity = Identity { cluster_id: founders.cluster_id, member_id: id, incarnation };
+        self.note_founder(&identity);
+        self.has_other_origin = true;
         let mut disk = Disk::default();
         disk.stored.agreement.incarnation = incarnation;
         disk.data = Some(Data::new(identity, Some(machine::with_origin(founders, content))));

@@ -187,11 +187,22 @@ impl World {
         }
     }
 
-    /// Starts every machine, and lets all take their turns.
+    /// Returns whether a founder waits beside a quorum, because it has met other data in this start.
+    pub fn asks_for_restart(&self, at: usize) -> bool {
+        let process = self.machines[at].process.as_ref();
+        process.is_some_and(|it| it.warning.ends_with("the side to keep, restart this member"))
+    }
+
+    /// Starts every machine, restarts the founders that ask for it, and lets all take their turns.
     pub fn heal(&mut self) {
         self.reunite();
         for _ in 0..HEALING_ROUNDS {
             for at in self.all() {
+                if self.asks_for_restart(at) {
+                    let has_cause = self.has_other_origin || !self.founded_twice.is_empty();
+                    assert!(has_cause, "{at} does not heal by itself after an ordinary loss");
+                    self.act(Action::Stop, at);
+                }
                 self.act(Action::Start, at);
             }
             self.settle();
@@ -211,7 +222,7 @@ impl World {
             && first.alarms().alarms.is_empty()
     }
 
-    /// Checks that a cluster which has a sound quorum and no rival becomes whole without a command.
+    /// Checks that a cluster which has a sound quorum and no rival becomes whole by starts alone.
     pub fn check_healing(&self) {
         let mut world = self.clone();
         world.heal();

@@ -219,7 +219,7 @@ fn founders_wait_for_all() {
 }
 
 #[test]
-fn a_founder_that_has_withdrawn_follows_the_others_once_they_have_a_quorum() {
+fn a_founder_that_has_withdrawn_follows_the_quorum_of_the_others_after_a_restart() {
     let mut world = healing((3, 3, false));
     world.machines[0].is_firewalled = true;
     world.all().for_each(|at| assert!(world.act(Action::Start, at)));
@@ -233,7 +233,8 @@ fn a_founder_that_has_withdrawn_follows_the_others_once_they_have_a_quorum() {
         "its vote would let the empty store displace the restored one"
     );
 
-    assert!(world.act(Action::Wipe, 2));
+    apply(&mut world, Action::Wipe, 2);
+    assert!(world.asks_for_restart(1), "rule 3");
     world.heal();
     assert!(world.is_whole());
 }

@@ -11,6 +11,7 @@ mod changed_flags;
 mod disk;
 mod healing;
 mod listings;
+mod losses;
 mod misplaced;
 mod mixed_flags;
 mod older_copies;

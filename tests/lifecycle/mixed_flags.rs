@@ -151,19 +151,3 @@ fn a_voter_in_another_cluster_ends_no_wait_of_a_founder_that_heals() {
     assert!(world.data(1).is_none(), "an empty store serves beside the last copy");
     assert!(world.process_mut(1).warning.contains("another cluster"), "rule 3");
 }
-
-#[test]
-fn a_late_founder_that_has_seen_a_restore_follows_the_former_side_only_after_a_restart() {
-    let mut world = empty((3, 3, false));
-    [0, 2].into_iter().for_each(|at| apply(&mut world, Action::Start, at));
-    world.stop_all();
-    world.copy_disk(0);
-    apply(&mut world, Action::Restore, 0);
-    [2, 1].into_iter().for_each(|at| apply(&mut world, Action::Start, at));
-    apply(&mut world, Action::PutBack, 0);
-    assert!(world.serves(0) && world.data(1).is_none());
-    assert!(world.process_mut(1).warning.contains("start the waiting members again"), "rule 3");
-    apply(&mut world, Action::Stop, 1);
-    apply(&mut world, Action::Start, 1);
-    assert!(world.all().all(|at| world.serves(at)));
-}

@@ -121,6 +121,7 @@ impl World {
         let removed = members.removed_ids.get(removed_before).copied();
         log.push(log.last().expect("a leader has a log").next(self.serial(), members, alarms));
         self.removals.extend(removed.map(|id| (id, log.clone())));
+        self.acknowledge(leader, &log);
         self.replicate(leader, &group, &log, removed);
         true
     }

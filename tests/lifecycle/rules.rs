@@ -21,6 +21,7 @@ impl World {
         let machine = &self.machines[at];
         if let Effect::FoundByMajority(identity, founders) = effect {
             self.check_no_witness_is_passed_over(at, identity, founders);
+            self.check_no_founder_is_awaited(at);
         }
         let Some(data) = self.data(at) else { return };
         let text = match effect {

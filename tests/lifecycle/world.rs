@@ -17,7 +17,10 @@ use metastore::{
     proto::{Alarms, Member, Members},
 };
 
-use super::disk::{Data, Disk, Entry, SetAside};
+use super::{
+    disk::{Data, Disk, Entry, SetAside},
+    losses::Acknowledged,
+};
 
 /// Cluster id that follows from the flags of the founders.
 const CLUSTER: u64 = 7;
@@ -34,6 +37,8 @@ pub struct Process {
     pub warning: String,
     /// Number of notices that it has received.
     pub notices: u32,
+    /// First machine with restored or forced data that it has waited beside.
+    pub awaited_founder: Option<usize>,
     /// Number of its surveys so far.
     surveys: u32,
 }
@@ -92,6 +97,14 @@ pub struct World {
     pub imported: Members,
     /// Removals that a quorum has committed: the id, and the log up to the removal.
     pub removals: Vec<(u64, Vec<Entry>)>,
+    /// Ends of the logs that a quorum has committed.
+    pub acknowledged: Vec<Arc<Acknowledged>>,
+    /// Cluster ids and member ids that were taken in a founding or a restore.
+    pub founder_ids: BTreeSet<(u64, u64)>,
+    /// Ids of the clusters in which that happened twice to one member id.
+    pub founded_twice: BTreeSet<u64>,
+    /// Whether any data were restored, imported or forced.
+    pub has_other_origin: bool,
     /// Whether an older copy has taken part in a commit, because no witness was in reach.
     pub has_copy_gone_on: bool,
     /// Cluster ids, member ids and incarnations that have founded or joined a cluster.
@@ -158,6 +171,10 @@ impl World {
             imported: founders.clone(),
             founders,
             removals: Vec::new(),
+            acknowledged: Vec::new(),
+            founder_ids: BTreeSet::new(),
+            founded_twice: BTreeSet::new(),
+            has_other_origin: false,
             has_copy_gone_on: false,
             identities: BTreeSet::new(),
             replacement_limit: usize::MAX,
@@ -242,6 +259,7 @@ impl World {
             admissions: Admissions::new(self.replacement_limit),
             warning: String::new(),
             notices: 0,
+            awaited_founder: None,
             surveys: 0,
         });
         self.deliver(at, Event::Started);
@@ -279,7 +297,8 @@ impl World {
         loop {
             let urls = self.lifecycle(at).to_ask(&survey);
             if urls.is_empty() {
-                return self.deliver(at, Event::Surveyed(survey));
+                self.deliver(at, Event::Surveyed(survey));
+                return self.note_awaited_founder(at);
             }
             urls.into_iter().for_each(|peer_url| self.ask(at, peer_url, &mut survey));
         }
@@ -399,6 +418,9 @@ impl World {
     fn write(&mut self, at: usize, effect: Effect) {
         let serial = self.serial();
         self.check_healing_effect(at, &effect);
+        if let Effect::FoundByMajority(identity, _) = &effect {
+            self.note_founder(identity);
+        }
         let Disk { stored, data, damaged, copies, assigned_id } = &mut self.machines[at].disk;
         match effect {
             Effect::StoreAgreement(agreement) => stored.agreement = agreement,
@@ -436,6 +458,7 @@ impl World {
                 let last = data.log.last().expect("only a log can be forced");
                 data.log.push(last.next(serial, members, Alarms::clone(&last.alarms)));
                 data.is_older_copy = false;
+                self.has_other_origin = true;
             }
             other => panic!("{other:?} is not durable"),
         }

@@ -112,6 +112,7 @@ enum Check {
     ReusedMachines,
     Healing,
     MixedFlags,
+    Losses,
     MachineModel,
     MachineScripts,
     ReplicaScripts,
@@ -127,7 +128,7 @@ enum Check {
 }
 
 impl Check {
-    const ALL: [Self; 23] = [
+    const ALL: [Self; 24] = [
         Self::Simulator,
         Self::Lifecycle,
         Self::OlderCopies,
@@ -139,6 +140,7 @@ impl Check {
         Self::ReusedMachines,
         Self::Healing,
         Self::MixedFlags,
+        Self::Losses,
         Self::MachineModel,
         Self::MachineScripts,
         Self::ReplicaScripts,
@@ -167,6 +169,7 @@ impl Check {
             Self::ReusedMachines => "lifecycle::reused_machines::",
             Self::Healing => "lifecycle::healing::",
             Self::MixedFlags => "lifecycle::mixed_flags::the_rules_hold_beside_a_member",
+            Self::Losses => "lifecycle::losses::",
             Self::MachineModel => "machine_model::the_state_machine_in_memory_matches_the_model",
             Self::MachineScripts => "machine_scripts::",
             Self::ReplicaScripts => "replica_scripts::",
@@ -195,6 +198,7 @@ impl Check {
             Self::ReusedMachines => "reused_machines",
             Self::Healing => "healing",
             Self::MixedFlags => "mixed_flags",
+            Self::Losses => "losses",
             Self::MachineModel => "machine_model",
             Self::MachineScripts => "machine_scripts",
             Self::ReplicaScripts => "replica_scripts",
@@ -252,6 +256,7 @@ impl Check {
             | Mutant::ReplaceTwoAtOnce
             | Mutant::FoundWithoutAll => Self::Healing,
             Mutant::FollowWithoutAll | Mutant::IgnoreDamagedLineage => Self::MixedFlags,
+            Mutant::ForgetRestoredFounder | Mutant::ForgetStreamLineage => Self::Losses,
             Mutant::CorruptWithoutMajority => Self::Comparison,
             Mutant::ServeDespiteCorruption => Self::MarkedCorrupt,
             Mutant::AnswerBeforeApplied => Self::OwnWrites,

@@ -188,6 +188,10 @@ mutants! {
     FollowWithoutAll,
     /// An empty founder passes for a late one although damaged data know its earlier incarnation.
     IgnoreDamagedLineage,
+    /// An empty founder takes part although it has waited for a restored one.
+    ForgetRestoredFounder,
+    /// A member knows incarnations only from its log, and not from the streams that it has read.
+    ForgetStreamLineage,
 
     // Reads.
     /// The leader serves reads by its lease, without a confirmation of its leadership.

@@ -89,6 +89,32 @@ async fn directories_that_etcdutl_restored_start_only_from_the_same_snapshot() {
     site.refuses(2, &["--data-dir=empty"], "the cluster started from other data").await;
 }
 
+#[tokio::test]
+async fn a_late_founder_asks_for_a_restart_once_a_restore_is_taken_back() {
+    let Some(tool) = installed(&["etcdutl", "etcdctl"]) else { return };
+    let site = Site::new();
+    let founders = site.found([0, 2]).await;
+    site.save(0, "backup.db");
+    site.endpoint(0).put("key", "after the back-up").await;
+    drop(founders);
+    let list = site.cluster(3);
+    let own = format!("--name m0 --initial-advertise-peer-urls {}", site.peer_url(0));
+    let line = format!("snapshot restore backup.db {own} {list} --data-dir restored");
+    site.tool(tool, &line).expect("restore");
+    let restored = site.start(0, &["--data-dir=restored"]);
+    site.logged(0, "the cluster is forming").await;
+    let late = site.start(1, &[&list, "--auto-replace"]);
+    site.logged(1, "it has restored data").await;
+
+    drop(restored);
+    let _founders = site.found([0, 2]).await;
+    site.logged(1, "if theirs is the side to keep, restart this member").await;
+    assert_eq!(site.endpoint(1).readyz().await, Some(503));
+    drop(late);
+    let _late = site.serve(1, &[&list, "--auto-replace"]).await;
+    assert_eq!(site.endpoint(1).get("key").await.as_deref(), Some("after the back-up"));
+}
+
 /// Starts a real etcd that writes its database only when it must.
 pub async fn real_etcd(site: &Site) -> Running {
     let mut command = Command::new("etcd");
