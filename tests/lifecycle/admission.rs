@@ -222,6 +222,17 @@ impl World {
             && first.alarms().alarms.is_empty()
     }
 
+    /// Returns whether a process without data was last listed by a cluster that shares neither the id nor
+    /// a machine with these members. It must not join them: their machines may have a new use.
+    fn awaits_unrelated_cluster(&self, at: usize, members: &Members) -> bool {
+        let process = self.machines[at].process.as_ref().filter(|_| self.data(at).is_none());
+        process.and_then(|it| it.last_listing.as_ref()).is_some_and(|listing| {
+            let is_shared =
+                |it: &Member| members.members.iter().any(|own| own.peer_url == it.peer_url);
+            listing.cluster_id != members.cluster_id && !listing.members.iter().any(is_shared)
+        })
+    }
+
     /// Checks that a cluster which has a sound quorum and no rival becomes whole by starts alone.
     pub fn check_healing(&self) {
         let mut world = self.clone();
@@ -247,7 +258,8 @@ impl World {
             data.is_some_and(|data| !World::are_allies(own, data) || is_forgotten(data))
                 || disk.stored.marks.iter().any(|mark| *mark != Mark::Removed)
         });
-        if !has_rival && sound > machine::conf_state(&members).voters.len() / 2 {
+        let has_stranger = world.all().any(|at| world.awaits_unrelated_cluster(at, &members));
+        if !has_rival && !has_stranger && sound > machine::conf_state(&members).voters.len() / 2 {
             let warnings =
                 world.machines.iter().map(|it| it.process.as_ref().map(|it| &it.warning));
             assert!(world.is_whole(), "the cluster does not heal: {:#?}", Vec::from_iter(warnings));

@@ -196,7 +196,12 @@ impl World {
                 world.machines[at].disk.stored.marks.retain(|mark| *mark == Mark::Forcing);
             }
             for other in self.all() {
-                let is_ally = self.data(other).is_some_and(|data| Self::are_allies(own, data));
+                // A founder that has agreed to this cluster founds it as soon as the copy answers.
+                let agreed = self.machines[other].disk.stored.agreement.prepared.as_ref();
+                let is_ally = match self.data(other) {
+                    Some(data) => Self::are_allies(own, data),
+                    None => agreed.map(machine::cluster_id) == Some(own.identity.cluster_id),
+                };
                 if is_ally || own.members().members.len() == 1 {
                     world.machines[other].process = None;
                 }

@@ -39,6 +39,8 @@ pub struct Process {
     pub notices: u32,
     /// First machine with restored or forced data that it has waited beside.
     pub awaited_founder: Option<usize>,
+    /// Last list with its URL that it has read in a report.
+    pub last_listing: Option<Arc<Members>>,
     /// Number of its surveys so far.
     surveys: u32,
 }
@@ -260,6 +262,7 @@ impl World {
             warning: String::new(),
             notices: 0,
             awaited_founder: None,
+            last_listing: None,
             surveys: 0,
         });
         self.deliver(at, Event::Started);
@@ -315,6 +318,9 @@ impl World {
         } else if self.reaches(at, peer) {
             if let Some(cluster_id) = caller {
                 self.deliver(peer, Event::Called(cluster_id, url(at)));
+            }
+            if self.listed_by(peer, at).is_some() {
+                self.process_mut(at).last_listing = self.data(peer).map(Data::members);
             }
             let mut hello = self.lifecycle(peer).hello();
             hello.is_leader = self.may_lead(peer);
