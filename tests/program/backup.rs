@@ -399,9 +399,14 @@ async fn a_store_that_stays_away_costs_a_gap_and_not_the_disk() {
     let megabyte = large_value();
     let mut written = 0;
     while member.status("first_index").await <= last_archived + 1 {
-        assert!(written < 600, "the log grows without a limit");
+        assert!(written < 300, "the log grows without a limit");
         member.put("key", &megabyte).await;
         written += 1;
+        // The limit is checked when a snapshot is done, and writes would outrun a slow one.
+        let applied = member.status("applied_index").await;
+        let is_recent =
+            async || (member.status("snapshot_index").await + 10 > applied).then_some(());
+        eventually("a snapshot", is_recent).await;
     }
     assert!(written >= 250, "the log was given up after {written} MB");
 
