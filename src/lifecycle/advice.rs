@@ -164,8 +164,9 @@ pub(super) fn silent_voters(silent: &str) -> String {
 pub(super) fn empty_beside_restored(url: &str) -> String {
     format!(
         "the cluster is forming: waiting for {url} (it has restored data: restore this member too; \
-         to go on without those data instead, stop that member, keep its data aside, and start the \
-         waiting members again without --auto-replace)"
+         if that restore was taken back, start the former cluster's members; otherwise, to go on \
+         without those data, stop that member, keep its data aside, and start the waiting members \
+         again without --auto-replace)"
     )
 }
 
@@ -173,7 +174,8 @@ pub(super) fn withdrawn_beside_quorum(met: &str) -> String {
     format!(
         "this member has met {met}, and the other founders have since had a quorum without those data, \
          perhaps with an empty store; keep those data, and check what the others serve; if theirs is \
-         the side to keep, restart this member"
+         the side to keep, restart this member while they have a quorum, or it may found an empty \
+         cluster; otherwise stop them, and restore or import all members"
     )
 }
 

@@ -190,7 +190,7 @@ impl World {
     /// Returns whether a founder waits beside a quorum, because it has met other data in this start.
     pub fn asks_for_restart(&self, at: usize) -> bool {
         let process = self.machines[at].process.as_ref();
-        process.is_some_and(|it| it.warning.ends_with("the side to keep, restart this member"))
+        process.is_some_and(|it| it.warning.contains("the side to keep, restart this member"))
     }
 
     /// Starts every machine, restarts the founders that ask for it, and lets all take their turns.

@@ -108,7 +108,7 @@ async fn a_late_founder_asks_for_a_restart_once_a_restore_is_taken_back() {
 
     drop(restored);
     let _founders = site.found([0, 2]).await;
-    site.logged(1, "if theirs is the side to keep, restart this member").await;
+    site.logged(1, "the side to keep, restart this member while they have a quorum").await;
     assert_eq!(site.endpoint(1).readyz().await, Some(503));
     drop(late);
     let _late = site.serve(1, &[&list, "--auto-replace"]).await;
