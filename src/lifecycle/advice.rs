@@ -175,7 +175,7 @@ pub(super) fn withdrawn_beside_quorum(met: &str) -> String {
         "this member has met {met}, and the other founders have since had a quorum without those data, \
          perhaps with an empty store; keep those data, and check what the others serve; if theirs is \
          the side to keep, restart this member while they have a quorum, or it may found an empty \
-         cluster; otherwise stop them, and restore or import all members"
+         cluster; otherwise stop them, keep their data aside, and restore or import all members"
     )
 }
 

@@ -190,7 +190,10 @@ impl World {
     /// Returns whether a founder waits beside a quorum, because it has met other data in this start.
     pub fn asks_for_restart(&self, at: usize) -> bool {
         let process = self.machines[at].process.as_ref();
-        process.is_some_and(|it| it.warning.contains("the side to keep, restart this member"))
+        let advice = "if theirs is the side to keep, restart this member while they have a quorum, or it \
+                      may found an empty cluster; otherwise stop them, keep their data aside, and \
+                      restore or import all members";
+        process.is_some_and(|it| it.warning.ends_with(advice))
     }
 
     /// Starts every machine, restarts the founders that ask for it, and lets all take their turns.

@@ -105,10 +105,13 @@ async fn a_late_founder_asks_for_a_restart_once_a_restore_is_taken_back() {
     site.logged(0, "the cluster is forming").await;
     let late = site.start(1, &[&list, "--auto-replace"]);
     site.logged(1, "it has restored data").await;
+    site.logged(1, "if that restore was taken back, start the former cluster's members").await;
 
     drop(restored);
     let _founders = site.found([0, 2]).await;
-    site.logged(1, "the side to keep, restart this member while they have a quorum").await;
+    site.logged(1, "if theirs is the side to keep, restart this member while they have a quorum")
+        .await;
+    site.logged(1, "otherwise stop them, keep their data aside").await;
     assert_eq!(site.endpoint(1).readyz().await, Some(503));
     drop(late);
     let _late = site.serve(1, &[&list, "--auto-replace"]).await;
