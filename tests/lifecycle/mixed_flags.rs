@@ -4,8 +4,8 @@
 use metastore::lifecycle::Lineage;
 
 use super::{
-    Action, Shape, World, empty, explore, explore_all, healing::healing, misplaced::apply, setting,
-    traced, walks, world::url,
+    Action, Shape, World, empty, explore, explore_all, healing::healing, misplaced::apply,
+    one_way::with_firewalls, setting, traced, walks, world::url,
 };
 
 const SHAPES: [Shape; 3] = [(3, 3, false), (3, 1, false), (5, 3, false)];
@@ -43,6 +43,11 @@ fn the_rules_hold_in_every_order_on_three_machines() {
 #[test]
 fn the_rules_hold_on_random_walks() {
     walks::walk_all(&SHAPES, mixed);
+}
+
+#[test]
+fn the_rules_hold_on_walks_behind_firewalls() {
+    walks::walk_all(&SHAPES, |shape| with_firewalls(mixed(shape)));
 }
 
 #[test]

@@ -51,7 +51,8 @@ fn serving(world: &World) -> Vec<usize> {
     world.all().filter(|at| world.serves(*at)).collect()
 }
 
-fn with_firewalls(mut world: World) -> World {
+/// Makes each cut in a world a firewall instead of a partition.
+pub fn with_firewalls(mut world: World) -> World {
     world.has_one_way_cuts = true;
     world
 }
