@@ -20,10 +20,11 @@ const KEEP: &str = "keep its data directory, which may hold writes that the othe
 /// Ways to continue from a single member.
 const RECOVER: &str = "restore its snapshot, or start it once with --force-new-cluster";
 
-/// Reason why a cluster binds no joining member.
-pub(super) const JOIN_NEEDS_QUORUM: &str = "it has no quorum at the moment, and this member counts \
-    only once it has joined; start the members that are down, or if they are lost, start the one with \
-    the newest data once with --force-new-cluster, and add this member again";
+/// Reason why a cluster binds no joining member. Its refusal does not tell doubt from a lost quorum.
+pub(super) const JOIN_UNAVAILABLE: &str = "it takes no writes at the moment, and this member counts \
+    only once it has joined; if a member there is in doubt, follow the remedy in its log or status; \
+    otherwise the cluster has no quorum: start the members that are down, or if they are lost, start \
+    the one with the newest data once with --force-new-cluster, and add this member again";
 
 /// Returns an id as its users write it: in hexadecimal if it was derived as in etcd.
 pub(super) fn name(id: u64) -> String {
@@ -347,8 +348,8 @@ pub(super) fn removed_and_applying(id: u64) -> String {
 
 pub(super) fn older_copy_and_applying(older_copy: &Fatal) -> String {
     format!(
-        "{}; this member replaces itself once a quorum runs without it; otherwise recover from the \
-         member with the newest data ({RECOVER})",
+        "{}; this member replaces itself once a quorum runs without it; otherwise keep its data, and \
+         recover from the member with the newest data ({RECOVER})",
         older_copy.what
     )
 }
@@ -370,8 +371,8 @@ pub(super) fn no_quorum_to_join(
     format!(
         "{what}; it joins once a quorum runs, but reaches none in the cluster of {}{silent}; check \
          the network, and start the other members; if their data are lost too, recover from the member \
-         with the newest data ({RECOVER}); to found an empty cluster instead, stop all members, and \
-         start them without data",
+         with the newest data ({RECOVER}); to found an empty cluster instead, stop all members, \
+         keep their data aside, and start them without data",
         place(witness)
     )
 }

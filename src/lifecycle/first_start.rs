@@ -355,7 +355,7 @@ impl Lifecycle {
     ) {
         let members = answer.and_then(|response| match (response.refusal(), response.members) {
             (Refusal::None, Some(members)) if members.cluster_id != 0 => Ok(members),
-            (Refusal::Unavailable, _) => Err(advice::JOIN_NEEDS_QUORUM.to_owned()),
+            (Refusal::Unavailable, _) => Err(advice::JOIN_UNAVAILABLE.to_owned()),
             (refusal, _) => Err(format!("it answers {}", refusal.as_str_name())),
         });
         match members {

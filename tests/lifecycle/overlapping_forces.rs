@@ -4,7 +4,9 @@ use metastore::lifecycle::{Event, Survey};
 use rand::{RngExt as _, SeedableRng as _, seq::IndexedRandom as _};
 use rand_chacha::ChaCha8Rng;
 
-use super::{SHAPES, actions::Action, empty, grown, healing, setting, world::World};
+use super::{
+    SHAPES, actions::Action, empty, grown, healing, misplaced::apply, setting, world::World,
+};
 
 /// More turns than overlapping forces need to end.
 const MAX_TURNS: usize = 1_000;
@@ -85,4 +87,25 @@ fn a_force_that_still_awaits_callers_delays_no_other() {
         world.settle();
         assert_eq!(serving(&world, world.founders.cluster_id), [first]);
     }
+}
+
+#[test]
+fn a_joiner_names_the_doubt_of_two_forced_sides() {
+    let joiner = 3;
+    let mut world = empty((4, 3, false));
+    (0..joiner).for_each(|at| apply(&mut world, Action::Start, at));
+    world.stop_all();
+    apply(&mut world, Action::Force, 0);
+    apply(&mut world, Action::Cut, joiner);
+    apply(&mut world, Action::Add, joiner);
+    world.stop_all();
+    apply(&mut world, Action::Force, 1);
+    apply(&mut world, Action::Start, 0);
+    apply(&mut world, Action::Cut, joiner);
+    apply(&mut world, Action::Start, joiner);
+    assert!((0..2).all(|at| world.lifecycle(at).doubt().is_some()));
+    assert!(world.process_mut(joiner).wait_reason.contains("in doubt"), "rule 3");
+
+    apply(&mut world, Action::Stop, 1);
+    assert!(world.serves(joiner), "rule 4: the advice does not work");
 }

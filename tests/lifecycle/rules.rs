@@ -15,6 +15,22 @@ use super::{
 /// More durable steps than any start has.
 const MAX_STEPS: usize = 12;
 
+/// Words of advice that replaces the data of one member.
+const REPLACING_ONE: [&str; 4] = ["new id", "empty", "restore ", "import "];
+
+/// Words of advice that replaces the data of several members.
+const REPLACING_SEVERAL: [&str; 4] =
+    ["restore all", "import all", "import each", "them without data"];
+
+/// Checks rule 4 on a message. That of a member without data counts too, because it is about the others.
+fn check_advice(text: &str) {
+    let says = |phrases: &[&str]| phrases.iter().any(|phrase| text.contains(phrase));
+    let is_safe = !says(&["delete", "wipe "])
+        && (!says(&REPLACING_ONE) || says(&["keep"]))
+        && (!says(&REPLACING_SEVERAL) || says(&["keep their data"]));
+    assert!(is_safe, "rule 4: this advice gives up data: {text}");
+}
+
 impl World {
     /// Checks rules 2 to 4 on an effect, and that a founding hides no writes.
     pub fn check_effect(&self, at: usize, effect: &Effect) {
@@ -23,8 +39,13 @@ impl World {
             self.check_no_witness_is_passed_over(at, identity, founders);
             self.check_no_founder_is_awaited(at);
         }
+        match effect {
+            Effect::Refuse(fatal) => check_advice(&fatal.to_string()),
+            Effect::Warn(text) | Effect::Wait(text) => check_advice(text),
+            _ => {}
+        }
         let Some(data) = self.data(at) else { return };
-        let text = match effect {
+        match effect {
             Effect::Mark(Mark::FoundedTwice | Mark::Superseded(_)) => {
                 let is_rival =
                     |other| self.data(other).is_some_and(|it| !Self::are_allies(data, it));
@@ -33,26 +54,21 @@ impl World {
                 let etcds = self.machines.iter().filter(|machine| machine.runs_etcd).count();
                 let has_quorum = etcds > self.imported.members.len() / 2
                     || rivals.any(|rival| self.has_quorum(rival, |voter| self.reaches(at, voter)));
-                return assert!(has_quorum, "rule 2: {at} gives up for a side without a quorum");
+                assert!(has_quorum, "rule 2: {at} gives up for a side without a quorum");
             }
             Effect::Leave => {
                 let mut own = self.removals.iter().filter(|(id, _)| *id == data.identity.member_id);
                 let is_removed = own.any(|(_, log)| data.is_prefix_of(log));
-                return assert!(is_removed, "rule 3: {at} ends, but its log has no such removal");
+                assert!(is_removed, "rule 3: {at} ends, but its log has no such removal");
             }
             Effect::Refuse(fatal) => {
                 let is_forcing =
                     machine.flags.force || machine.disk.stored.marks.contains(&Mark::Forcing);
                 let has_own_writes = data.log.len() > 1 && !data.is_older_copy;
                 assert!(is_forcing || !has_own_writes, "rule 3: {at} is refused: {fatal}");
-                fatal.to_string()
             }
-            Effect::Warn(text) | Effect::Wait(text) => text.clone(),
-            _ => return,
-        };
-        let replaces = ["new id", "empty"].iter().any(|words| text.contains(words));
-        let is_safe = !text.contains("delete") && (!replaces || text.contains("keep"));
-        assert!(is_safe, "rule 4: {at} has data, and says: {text}");
+            _ => {}
+        }
     }
 
     /// Checks that a wiped founder hides no writes of a founder that knew it. That one must be out of its

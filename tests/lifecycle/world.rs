@@ -35,6 +35,8 @@ pub struct Process {
     pub admissions: Admissions,
     /// Its last warning.
     pub warning: String,
+    /// Its last reason to wait.
+    pub wait_reason: String,
     /// Number of notices that it has received.
     pub notices: u32,
     /// First machine with restored or forced data that it has waited beside.
@@ -260,6 +262,7 @@ impl World {
             has_leader: false,
             admissions: Admissions::new(self.replacement_limit),
             warning: String::new(),
+            wait_reason: String::new(),
             notices: 0,
             awaited_founder: None,
             last_listing: None,
@@ -361,7 +364,8 @@ impl World {
                 self.machines[at].has_crashed = true;
             }
             Effect::Warn(text) => self.process_mut(at).warning = text,
-            Effect::Learn(_) | Effect::Wait(_) => {}
+            Effect::Wait(text) => self.process_mut(at).wait_reason = text,
+            Effect::Learn(_) => {}
             Effect::ReadCopies => {
                 let copies = self.machines[at].disk.copies.values();
                 self.deliver(at, Event::CopiesRead(copies.map(|it| it.readable.clone()).collect()));
