@@ -103,7 +103,7 @@ async fn http_requests_are_rejected_under_the_corrupt_alarm() {
         let answer: Value = serde_json::from_str(&answer).expect("JSON");
         assert_eq!(answer["error"]["code"], "corrupt", "{method} {path}");
         let message = answer["error"]["message"].as_str().expect("a text");
-        assert!(message.contains("remove member 1"), "{message}");
+        assert!(message.contains("remove member 1, keep its data"), "{message}");
     }
     member.stop().await;
 }

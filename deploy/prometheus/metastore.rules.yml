@@ -256,8 +256,8 @@ groups:
         annotations:
           summary: The data of member {{ $labels.member }} of {{ $labels.job }} are damaged
           description: >-
-            Its state differs from that of the majority. Replace the member, then disarm the CORRUPT
-            alarm.
+            Its state differs from that of the majority. Replace the member, keep its data aside, then
+            disarm the CORRUPT alarm.
           runbook: docs/operations.md#clear-a-corrupt-alarm
 
       - alert: MetastoreUndecidedConsistencyCheck
@@ -308,8 +308,8 @@ groups:
         annotations:
           summary: The keys of {{ $labels.job }} differ from those of its source
           description: >-
-            A planned promotion is refused. Compare the members of the source with each other, then
-            start the standby again with empty data directories.
+            A planned promotion is refused. Compare the members of the source with each other. If they
+            are right, keep the standby's data aside, and start it again with empty data directories.
           runbook: docs/move-from-etcd.md#watch-the-standby
 
       - alert: MetastorePromotionStuck

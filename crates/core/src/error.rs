@@ -14,6 +14,11 @@ use crate::pinned_dir;
 const DAMAGED: &str = "the data directory is damaged: remove this member and add it again under a \
     new id if the others have a quorum; keep the directory";
 
+/// Remedy for a member under the CORRUPT alarm, once it is removed. The majority may be the one that
+/// is wrong, so the member's data stay.
+pub const REPLACE_CORRUPT: &str =
+    "keep its data aside, and add a member under a new id with an empty directory";
+
 /// Remedy for a member that heals itself.
 const RESTART: &str = "start it again with the same options";
 
@@ -114,8 +119,7 @@ impl fmt::Display for Rejected {
             Self::Corrupt(id) => write!(
                 f,
                 "the state of member {id} differs from the other members' (CORRUPT alarm), so it \
-                 serves no requests; ask another member, remove member {id}, and add one under a \
-                 new id with an empty directory"
+                 serves no requests; ask another member, remove member {id}, {REPLACE_CORRUPT}"
             ),
         }
     }

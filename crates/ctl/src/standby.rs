@@ -78,7 +78,8 @@ impl Follow {
         }
         let following = status.replication.as_ref().and_then(|state| state.following.as_ref());
         if following.is_some_and(|following| following.differs_at != 0) {
-            let remedy = "check the source's members, then start the standby again without data";
+            let remedy = "check the source's members; if they are right, keep the standby's data \
+                aside, and start it again without data";
             return Err(Error::failed("the keys differ from the source's", remedy));
         }
         match status.problems().first() {

@@ -17,6 +17,7 @@ use tokio::{
 use super::thread::{Hashing, Marked};
 use crate::{
     check::{Comparison, Hash, Report, Verdict},
+    error::REPLACE_CORRUPT,
     machine,
     node::{
         Parts,
@@ -216,8 +217,7 @@ impl Parts {
         slog::error!(
             self.logger,
             "the state of member {member} differs from the majority's: raising the CORRUPT alarm, \
-             so that it serves no requests; remove it, and add one under a new id with an empty \
-             directory, then disarm the alarm"
+             so that it serves no requests; remove it, {REPLACE_CORRUPT}, then disarm the alarm"
         );
         let alarm = AlarmType::Corrupt.into();
         let op = Op::SetAlarm(SetAlarm { member, alarm, active: true });

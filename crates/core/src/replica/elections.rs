@@ -10,7 +10,7 @@ use super::{
     Effect, Replica,
     succession::{Contender, Succession},
 };
-use crate::{machine, proto::LogPosition, storage::Engine};
+use crate::{error::REPLACE_CORRUPT, machine, proto::LogPosition, storage::Engine};
 
 /// Number of election timeouts for which a member leaves elections to the others if it is marked
 /// corrupt, is catching up or has priority 0. After that it campaigns itself, because it may be the
@@ -287,8 +287,7 @@ impl<E: Engine> Replica<E> {
             (false, true) => slog::error!(
                 self.logger,
                 "the CORRUPT alarm names this member: it serves no requests until the alarm is \
-                 disarmed; if its state differs from the others', remove it and add a member under \
-                 a new id with an empty directory"
+                 disarmed; if its state differs from the others', remove it, {REPLACE_CORRUPT}"
             ),
             (true, false) => {
                 slog::info!(
