@@ -95,6 +95,24 @@ fn a_wiped_member_remembers_its_cluster_when_the_last_witness_stops() {
 }
 
 #[test]
+fn a_newcomer_between_two_clusters_joins_only_the_one_that_is_left() {
+    let newcomer = 3;
+    for mut undecided in two_clusters() {
+        apply(&mut undecided, Action::Stop, newcomer);
+        apply(&mut undecided, Action::Remove, newcomer);
+        apply(&mut undecided, Action::Wipe, newcomer);
+        assert!(undecided.process_mut(newcomer).warning.contains("different clusters"), "rule 3");
+        assert!(undecided.all().all(|at| undecided.listed_by(at, newcomer).is_none()));
+
+        for (wrong, right) in [(&FIRST[..2], SECOND[0]), (&SECOND[..], FIRST[0])] {
+            let mut world = undecided.clone();
+            wrong.iter().for_each(|at| apply(&mut world, Action::Stop, *at));
+            assert!(world.listed_by(right, newcomer).is_some(), "the advice does not work");
+        }
+    }
+}
+
+#[test]
 fn a_damaged_member_without_a_lineage_waits_for_the_members_that_it_knew() {
     for mut world in two_clusters() {
         FIRST.into_iter().for_each(|at| apply(&mut world, Action::Stop, at));
