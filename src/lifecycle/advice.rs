@@ -17,14 +17,16 @@ const CHANGE_SIDES: &str = "to let it join the other side, remove its id there i
 const KEEP: &str = "keep its data directory, which may hold writes that the others lack (stale \
     reads and `snapshot save` show its state)";
 
-/// Ways to continue from a single member.
-const RECOVER: &str = "restore its snapshot, or start it once with --force-new-cluster";
+/// Way to continue from a single member. A restore of its snapshot would lack the last writes of its
+/// log, and would not stop its former peers.
+const RECOVER: &str = "start it once with --force-new-cluster";
 
 /// Reason why a cluster binds no joining member. Its refusal does not tell doubt from a lost quorum.
 pub(super) const JOIN_UNAVAILABLE: &str = "it takes no writes at the moment, and this member counts \
-    only once it has joined; if a member there is in doubt, follow the remedy in its log or status; \
-    otherwise the cluster has no quorum: start the members that are down, or if they are lost, start \
-    the one with the newest data once with --force-new-cluster, and add this member again";
+    only once it has joined; if the member there is in doubt, follow the remedy in its log or status; \
+    otherwise it reaches no quorum: check the network, and start the members that are down; \
+    if they are lost, start the one with the newest data once with --force-new-cluster, and add this \
+    member again";
 
 /// Returns an id as its users write it: in hexadecimal if it was derived as in etcd.
 pub(super) fn name(id: u64) -> String {
@@ -164,10 +166,11 @@ pub(super) fn silent_voters(silent: &str) -> String {
 
 pub(super) fn empty_beside_restored(url: &str) -> String {
     format!(
-        "the cluster is forming: waiting for {url} (it has restored data: restore this member too; \
-         if that restore was taken back, start the former cluster's members; otherwise, to go on \
-         without those data, stop that member, keep its data aside, and start the waiting members \
-         again without --auto-replace)"
+        "the cluster is forming: waiting for {url} (it has restored or imported data: restore or \
+         import this member too; if that was taken back, start all of the former cluster's members \
+         that have data, and restart this member while they run; otherwise, to go on without those \
+         data, stop that member, keep its data aside, and start the waiting members again without \
+         --auto-replace)"
     )
 }
 
@@ -348,8 +351,9 @@ pub(super) fn removed_and_applying(id: u64) -> String {
 
 pub(super) fn older_copy_and_applying(older_copy: &Fatal) -> String {
     format!(
-        "{}; this member replaces itself once a quorum runs without it; otherwise keep its data, and \
-         recover from the member with the newest data ({RECOVER})",
+        "{}; this member replaces itself once a quorum runs without it and admits it (its log says why \
+         not); without a quorum, keep its data, and recover from the member with the newest data \
+         ({RECOVER})",
         older_copy.what
     )
 }
@@ -372,7 +376,8 @@ pub(super) fn no_quorum_to_join(
         "{what}; it joins once a quorum runs, but reaches none in the cluster of {}{silent}; check \
          the network, and start the other members; if their data are lost too, recover from the member \
          with the newest data ({RECOVER}); to found an empty cluster instead, stop all members, \
-         keep their data aside, and start them without data",
+         keep their data aside, and start them without data (as etcd, with \
+         --initial-cluster-state=new)",
         place(witness)
     )
 }

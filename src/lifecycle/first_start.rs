@@ -73,8 +73,7 @@ impl Lifecycle {
             self.earlier_cluster.forget();
             // The first advice may be harmful by now, so it does not return if this quorum is lost.
             if let Some(met) = self.met_data.take() {
-                self.withdrawal = None;
-                self.withdraw(advice::withdrawn_beside_quorum(&met), effects);
+                self.withdraw_anew(advice::withdrawn_beside_quorum(&met), effects);
             }
         } else if let Some(rival) = rivals.clone().find(|rival| survey.has_quorum(rival, None)) {
             let id = self.options.id;
@@ -179,7 +178,8 @@ impl Lifecycle {
             let met = format!("a real etcd as {}", advice::place(etcd));
             withdraw(met, advice::empty_beside_etcd(id, etcd));
         } else if let Some(url) = restored_founder(own, survey) {
-            withdraw(format!("restored data at {url}"), advice::empty_beside_restored(&url));
+            let met = format!("restored or imported data at {url}");
+            withdraw(met, advice::empty_beside_restored(&url));
         }
         self.earlier_cluster.learn(own, survey);
     }

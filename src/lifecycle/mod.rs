@@ -443,8 +443,16 @@ impl Lifecycle {
         }
     }
 
+    /// Withdraws, and keeps an earlier reason.
     fn withdraw(&mut self, why: String, effects: &mut Vec<Effect>) {
         if self.withdrawal.is_none() {
+            self.withdraw_anew(why, effects);
+        }
+    }
+
+    /// Withdraws for a reason that outdates the remedy of any earlier one.
+    fn withdraw_anew(&mut self, why: String, effects: &mut Vec<Effect>) {
+        if self.withdrawal.as_ref() != Some(&why) {
             effects.push(Effect::Warn(why.clone()));
             self.withdrawal = Some(why);
         }

@@ -70,7 +70,7 @@ impl Lifecycle {
             // A force to read this copy must find the winner, or it would supersede it.
             working.for_each(|rival| self.remember_side(rival, effects));
             self.mark(mark, effects);
-            self.withdraw(advice::outranked(self.options.id, mark), effects);
+            self.withdraw_anew(advice::outranked(self.options.id, mark), effects);
         }
         self.update_contacts(effects);
         if self.withdrawal.is_none() {

@@ -124,7 +124,7 @@ fn late_founder_beside_restore(machines: usize, heals: bool) -> World {
     world.copy_disk(0);
     apply(&mut world, Action::Restore, 0);
     apply(&mut world, Action::Start, 1);
-    assert!(world.process_mut(1).warning.contains("restore this member too"), "rule 3");
+    assert!(world.process_mut(1).warning.contains("restore or import this member too"), "rule 3");
     world
 }
 
@@ -153,7 +153,7 @@ fn a_late_founder_asks_for_a_restart_once_the_restore_is_taken_back() {
         apply(&mut world, Action::Start, 2);
         assert!(world.serves(0) && world.data(1).is_none(), "healing: {heals}");
         assert!(world.asks_for_restart(1), "rule 3");
-        let cause = format!("restored data at {}", url(0));
+        let cause = format!("restored or imported data at {}", url(0));
         assert!(world.lifecycle(1).doubt().is_some_and(|why| why.contains(&cause)), "rule 3");
         apply(&mut world, Action::Stop, 2);
         assert!(world.asks_for_restart(1), "rule 4: it advises going on without the last copy");
@@ -162,6 +162,21 @@ fn a_late_founder_asks_for_a_restart_once_the_restore_is_taken_back() {
         apply(&mut world, Action::Start, 1);
         assert!(world.all().all(|at| world.serves(at)), "rule 4: the advice does not work");
     }
+}
+
+#[test]
+fn a_late_founder_completes_the_quorum_of_the_last_copy_once_the_restore_is_taken_back() {
+    let mut world = late_founder_beside_restore(3, false);
+    apply(&mut world, Action::PutBack, 0);
+    apply(&mut world, Action::Wipe, 2);
+    let last_copy = world.data_mut(0).clone();
+    let advice = "restart this member while they run";
+    assert!(world.lifecycle(1).doubt().is_some_and(|why| why.contains(advice)), "rule 3");
+
+    apply(&mut world, Action::Stop, 1);
+    apply(&mut world, Action::Start, 1);
+    assert!(world.serves(1), "rule 4: the advice does not work");
+    assert!(last_copy.is_prefix_of(&world.data_mut(1).log));
 }
 
 #[test]

@@ -113,7 +113,10 @@ fn an_empty_founder_completes_no_quorum_against_a_restored_one() {
         apply(&mut world, Action::Restore, 0);
         apply(&mut world, Action::Wipe, 1);
         assert!(world.data(1).is_none(), "an empty store displaces the restored one");
-        assert!(world.process_mut(1).warning.contains("restore this member too"), "rule 3");
+        assert!(
+            world.process_mut(1).warning.contains("restore or import this member too"),
+            "rule 3"
+        );
         apply(&mut world, Action::Restore, 1);
         assert!(world.serves(0) && world.serves(1), "rule 4: the advice does not work");
     }

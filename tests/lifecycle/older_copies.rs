@@ -282,3 +282,20 @@ fn a_refusal_counts_only_in_the_next_survey() {
     world.survey(0);
     assert!(!world.takes_part(0));
 }
+
+#[test]
+fn an_older_copy_names_the_remedy_that_holds_after_the_advised_force() {
+    let shape = (3, 3, false);
+    for mut world in [empty(shape), healing::healing(shape)].map(grown) {
+        (0..3).for_each(|_| assert!(world.write_through(2)));
+        (0..2).for_each(|at| assert!(world.act(Action::Stop, at)));
+        assert!(world.act(Action::PutBack, 0));
+        assert!(world.lifecycle(0).doubt().is_some_and(|why| why.contains("older copy")));
+
+        assert!(world.act(Action::Force, 2));
+        world.settle();
+        let doubt = world.lifecycle(0).doubt().expect("a doubt").to_owned();
+        world.start(0);
+        assert_eq!(world.lifecycle(0).doubt(), Some(&*doubt), "rule 3");
+    }
+}

@@ -15,6 +15,9 @@ use super::{
 /// More durable steps than any start has.
 const MAX_STEPS: usize = 12;
 
+/// Words of advice that gives up data. A member's snapshot may lack the last writes of its log.
+const DISCARDING: [&str; 3] = ["delete", "wipe ", "restore its snapshot"];
+
 /// Words of advice that replaces the data of one member.
 const REPLACING_ONE: [&str; 4] = ["new id", "empty", "restore ", "import "];
 
@@ -25,7 +28,7 @@ const REPLACING_SEVERAL: [&str; 4] =
 /// Checks rule 4 on a message. That of a member without data counts too, because it is about the others.
 fn check_advice(text: &str) {
     let says = |phrases: &[&str]| phrases.iter().any(|phrase| text.contains(phrase));
-    let is_safe = !says(&["delete", "wipe "])
+    let is_safe = !says(&DISCARDING)
         && (!says(&REPLACING_ONE) || says(&["keep"]))
         && (!says(&REPLACING_SEVERAL) || says(&["keep their data"]));
     assert!(is_safe, "rule 4: this advice gives up data: {text}");
@@ -211,21 +214,28 @@ impl World {
                 // This follows the advice to a cluster of one that was outranked.
                 world.machines[at].disk.stored.marks.retain(|mark| *mark == Mark::Forcing);
             }
-            for other in self.all() {
-                // A founder that has agreed to this cluster founds it as soon as the copy answers.
-                let agreed = self.machines[other].disk.stored.agreement.prepared.as_ref();
-                let is_ally = match self.data(other) {
-                    Some(data) => Self::are_allies(own, data),
-                    None => agreed.map(machine::cluster_id) == Some(own.identity.cluster_id),
-                };
-                if is_ally || own.members().members.len() == 1 {
-                    world.machines[other].process = None;
-                }
+            world.force_without_allies(at, own);
+            // A waiting founder may found as soon as the copy answers, and then counts for its side. It
+            // is stopped too, unless the messages of its peers have made it a rival.
+            let has_founded = |other| self.data(other).is_none() && world.data(other).is_some();
+            if !world.serves(at) && self.all().any(has_founded) {
+                world.settle();
+                world.force_without_allies(at, own);
             }
-            world.act(Action::Force, at);
             let is_forced = world.serves(at) && own.is_prefix_of(&world.data_mut(at).log);
             assert!(is_forced, "rule 4: the copy of {at} cannot be forced");
         }
+    }
+
+    /// Stops the side of the copy `own`, or everyone if it is alone, and forces it.
+    fn force_without_allies(&mut self, at: usize, own: &Data) {
+        for other in self.all() {
+            let is_ally = self.data(other).is_some_and(|data| Self::are_allies(own, data));
+            if is_ally || own.members().members.len() == 1 {
+                self.machines[other].process = None;
+            }
+        }
+        self.act(Action::Force, at);
     }
 
     /// Checks rule 5: if an action makes a machine serve, then so it does with a crash after any of

@@ -72,7 +72,7 @@ async fn directories_that_etcdutl_restored_start_only_from_the_same_snapshot() {
     site.logged(0, "the cluster is forming").await;
     let empty = [1, 2].map(|at| site.start(at, &[&list, &format!("--data-dir=none-{at}")]));
     for member in [1, 2] {
-        site.logged(member, "it has restored data").await;
+        site.logged(member, "it has restored or imported data").await;
     }
     drop(empty);
     let _second = site.serve(1, &[]).await;
@@ -104,8 +104,8 @@ async fn a_late_founder_asks_for_a_restart_once_a_restore_is_taken_back() {
     let restored = site.start(0, &["--data-dir=restored"]);
     site.logged(0, "the cluster is forming").await;
     let late = site.start(1, &[&list, "--auto-replace"]);
-    site.logged(1, "it has restored data").await;
-    site.logged(1, "if that restore was taken back, start the former cluster's members").await;
+    site.logged(1, "it has restored or imported data").await;
+    site.logged(1, "if that was taken back, start all of the former cluster's members").await;
 
     drop(restored);
     let _founders = site.found([0, 2]).await;
