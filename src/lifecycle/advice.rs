@@ -19,7 +19,11 @@ const KEEP: &str = "keep its data directory, which may hold writes that the othe
 
 /// Way to continue from a single member. A restore of its snapshot would lack the last writes of its
 /// log, and would not stop its former peers.
-const RECOVER: &str = "start it once with --force-new-cluster";
+const RECOVER: &str = "start it once with --force-new-cluster, then check its status";
+
+/// Way to end the wait of an empty founder. A restart forgets the data that the founder has met, so
+/// with `new` it could found an empty cluster.
+const REJOIN: &str = "restart this member with --initial-cluster-state=existing";
 
 /// Reason why a cluster binds no joining member. Its refusal does not tell doubt from a lost quorum.
 pub(super) const JOIN_UNAVAILABLE: &str = "it takes no writes at the moment, and this member counts \
@@ -167,10 +171,9 @@ pub(super) fn silent_voters(silent: &str) -> String {
 pub(super) fn empty_beside_restored(url: &str) -> String {
     format!(
         "the cluster is forming: waiting for {url} (it has restored or imported data: restore or \
-         import this member too; if that was taken back, start all of the former cluster's members \
-         that have data, and restart this member while they run; otherwise, to go on without those \
-         data, stop that member, keep its data aside, and start the waiting members again without \
-         --auto-replace)"
+         import this member too; if that was taken back, start the former cluster's members, and \
+         {REJOIN}; otherwise, to go on without those data, stop that member, keep its data aside, and \
+         start the waiting members again without --auto-replace)"
     )
 }
 
@@ -178,8 +181,8 @@ pub(super) fn withdrawn_beside_quorum(met: &str) -> String {
     format!(
         "this member has met {met}, and the other founders have since had a quorum without those data, \
          perhaps with an empty store; keep those data, and check what the others serve; if theirs is \
-         the side to keep, restart this member while they have a quorum, or it may found an empty \
-         cluster; otherwise stop them, keep their data aside, and restore or import all members"
+         the side to keep, {REJOIN} while they have a quorum; otherwise stop them, keep their data \
+         aside, and restore or import all members"
     )
 }
 

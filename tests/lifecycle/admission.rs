@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use metastore::{
-    lifecycle::{AdmissionStep, Applicant, Effect, Evidence, Lineage, Mark},
+    lifecycle::{AdmissionStep, Applicant, Effect, Evidence, Lineage, Mark, Plan},
     machine,
     proto::{
         Admission, Alarms, Application, Member, Members,
@@ -190,10 +190,18 @@ impl World {
     /// Returns whether a founder waits beside a quorum, because it has met other data in this start.
     pub fn asks_for_restart(&self, at: usize) -> bool {
         let process = self.machines[at].process.as_ref();
-        let advice = "if theirs is the side to keep, restart this member while they have a quorum, or it \
-                      may found an empty cluster; otherwise stop them, keep their data aside, and \
-                      restore or import all members";
+        let advice = "if theirs is the side to keep, restart this member with \
+                      --initial-cluster-state=existing while they have a quorum; otherwise stop them, \
+                      keep their data aside, and restore or import all members";
         process.is_some_and(|it| it.warning.ends_with(advice))
+    }
+
+    /// Restarts a waiting founder, with the flag that its last warning names.
+    pub fn restart_as_advised(&mut self, at: usize) {
+        if self.process_mut(at).warning.contains("member with --initial-cluster-state=existing") {
+            self.machines[at].flags.plan = Plan::Join;
+        }
+        self.start(at);
     }
 
     /// Starts every machine, restarts the founders that ask for it, and lets all take their turns.
@@ -204,7 +212,7 @@ impl World {
                 if self.asks_for_restart(at) {
                     let has_cause = self.has_other_origin || !self.founded_twice.is_empty();
                     assert!(has_cause, "{at} does not heal by itself after an ordinary loss");
-                    self.act(Action::Stop, at);
+                    self.restart_as_advised(at);
                 }
                 self.act(Action::Start, at);
             }

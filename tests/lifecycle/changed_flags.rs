@@ -202,3 +202,21 @@ fn members_that_are_wiped_one_by_one_found_a_cluster_after_the_last() {
         assert!(world.all().all(|at| world.serves(at)), "{shape:?}");
     }
 }
+
+#[test]
+fn founders_that_have_met_a_restore_found_nothing_by_the_advised_restart() {
+    let mut world = grown(empty((3, 3, false)));
+    world.stop_all();
+    world.copy_disk(0);
+    // The cluster's token is not that of the flags, so a new start would not know the survivor.
+    change_flags(&mut world, &[1, 2], &[0, 1, 2], &[]);
+    apply(&mut world, Action::Restore, 0);
+    (1..3).for_each(|at| apply(&mut world, Action::Start, at));
+    apply(&mut world, Action::PutBack, 0);
+    for at in 1..3 {
+        assert!(world.process_mut(at).warning.contains("if that was taken back"));
+        world.restart_as_advised(at);
+        world.settle();
+    }
+    assert!((1..3).all(|at| world.data(at).is_none()), "rule 4: the advice founds an empty store");
+}

@@ -158,25 +158,24 @@ fn a_late_founder_asks_for_a_restart_once_the_restore_is_taken_back() {
         apply(&mut world, Action::Stop, 2);
         assert!(world.asks_for_restart(1), "rule 4: it advises going on without the last copy");
         apply(&mut world, Action::Start, 2);
-        apply(&mut world, Action::Stop, 1);
-        apply(&mut world, Action::Start, 1);
+        world.restart_as_advised(1);
+        (0..2).for_each(|_| world.settle());
         assert!(world.all().all(|at| world.serves(at)), "rule 4: the advice does not work");
     }
 }
 
 #[test]
-fn a_late_founder_completes_the_quorum_of_the_last_copy_once_the_restore_is_taken_back() {
+fn a_late_founder_names_the_force_of_the_last_copy_once_the_restore_is_taken_back() {
     let mut world = late_founder_beside_restore(3, false);
     apply(&mut world, Action::PutBack, 0);
     apply(&mut world, Action::Wipe, 2);
-    let last_copy = world.data_mut(0).clone();
-    let advice = "restart this member while they run";
-    assert!(world.lifecycle(1).doubt().is_some_and(|why| why.contains(advice)), "rule 3");
+    world.restart_as_advised(1);
+    world.settle();
+    assert!(world.process_mut(1).wait_reason.contains("--force-new-cluster"), "rule 3");
 
-    apply(&mut world, Action::Stop, 1);
-    apply(&mut world, Action::Start, 1);
-    assert!(world.serves(1), "rule 4: the advice does not work");
-    assert!(last_copy.is_prefix_of(&world.data_mut(1).log));
+    let last_copy = world.data_mut(0).clone();
+    apply(&mut world, Action::Force, 0);
+    assert!(world.serves(0) && last_copy.is_prefix_of(&world.data_mut(0).log));
 }
 
 #[test]

@@ -105,16 +105,17 @@ async fn a_late_founder_asks_for_a_restart_once_a_restore_is_taken_back() {
     site.logged(0, "the cluster is forming").await;
     let late = site.start(1, &[&list, "--auto-replace"]);
     site.logged(1, "it has restored or imported data").await;
-    site.logged(1, "if that was taken back, start all of the former cluster's members").await;
+    site.logged(1, "if that was taken back, start the former cluster's members").await;
 
     drop(restored);
     let _founders = site.found([0, 2]).await;
-    site.logged(1, "if theirs is the side to keep, restart this member while they have a quorum")
-        .await;
+    let flag = "--initial-cluster-state=existing";
+    let restart = format!("restart this member with {flag} while they have a quorum");
+    site.logged(1, &format!("if theirs is the side to keep, {restart}")).await;
     site.logged(1, "otherwise stop them, keep their data aside").await;
     assert_eq!(site.endpoint(1).readyz().await, Some(503));
     drop(late);
-    let _late = site.serve(1, &[&list, "--auto-replace"]).await;
+    let _late = site.serve(1, &[&list, "--auto-replace", flag]).await;
     assert_eq!(site.endpoint(1).get("key").await.as_deref(), Some("after the back-up"));
 }
 
