@@ -168,12 +168,14 @@ pub(super) fn silent_voters(silent: &str) -> String {
     )
 }
 
+/// Advises moving the directory, because it may hold an empty founding, and the flag is then ignored.
 pub(super) fn empty_beside_restored(url: &str) -> String {
     format!(
         "the cluster is forming: waiting for {url} (it has restored or imported data: restore or \
-         import this member too; if that was taken back, start the former cluster's members, and \
-         {REJOIN}; otherwise, to go on without those data, stop that member, keep its data aside, and \
-         start the waiting members again without --auto-replace)"
+         import this member too; if that was taken back, start only the members that have the former \
+         cluster's data, then move this member's directory aside, {REJOIN}, and do so with each other \
+         member that lacks them; to go on without the restored data instead, stop that member, keep its \
+         data aside, and start the waiting members again without --auto-replace)"
     )
 }
 

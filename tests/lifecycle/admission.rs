@@ -15,7 +15,7 @@ use metastore::{
 
 use super::{
     actions::Action,
-    disk::Data,
+    disk::{Data, Disk},
     world::{World, machine_at, url},
 };
 
@@ -196,9 +196,13 @@ impl World {
         process.is_some_and(|it| it.warning.ends_with(advice))
     }
 
-    /// Restarts a waiting founder, with the flag that its last warning names.
+    /// Restarts a waiting founder in the way that its last warning names.
     pub fn restart_as_advised(&mut self, at: usize) {
-        if self.process_mut(at).warning.contains("member with --initial-cluster-state=existing") {
+        let advice = self.process_mut(at).warning.clone();
+        if advice.contains("move this member's directory aside") {
+            self.machines[at].disk = Disk::default();
+        }
+        if advice.contains("member with --initial-cluster-state=existing") {
             self.machines[at].flags.plan = Plan::Join;
         }
         self.start(at);

@@ -205,18 +205,28 @@ fn members_that_are_wiped_one_by_one_found_a_cluster_after_the_last() {
 
 #[test]
 fn founders_that_have_met_a_restore_found_nothing_by_the_advised_restart() {
-    let mut world = grown(empty((3, 3, false)));
-    world.stop_all();
-    world.copy_disk(0);
-    // The cluster's token is not that of the flags, so a new start would not know the survivor.
-    change_flags(&mut world, &[1, 2], &[0, 1, 2], &[]);
-    apply(&mut world, Action::Restore, 0);
-    (1..3).for_each(|at| apply(&mut world, Action::Start, at));
-    apply(&mut world, Action::PutBack, 0);
-    for at in 1..3 {
-        assert!(world.process_mut(at).warning.contains("if that was taken back"));
-        world.restart_as_advised(at);
-        world.settle();
+    for has_founded in [false, true] {
+        let mut world = grown(empty((3, 3, false)));
+        world.stop_all();
+        world.copy_disk(0);
+        // The cluster's token is not that of the flags, so a new start would not know the survivor.
+        change_flags(&mut world, &[1, 2], &[0, 1, 2], &[]);
+        if has_founded {
+            // They stop before their first election.
+            (1..3).for_each(|at| assert!(world.act(Action::Start, at)));
+            world.survey(1);
+            assert!((1..3).all(|at| world.data(at).is_some()));
+            world.stop_all();
+        }
+        apply(&mut world, Action::Restore, 0);
+        (1..3).for_each(|at| apply(&mut world, Action::Start, at));
+        apply(&mut world, Action::PutBack, 0);
+        for at in 1..3 {
+            assert!(world.process_mut(at).warning.contains("if that was taken back"));
+            world.restart_as_advised(at);
+            world.settle();
+        }
+        let serves_empty_store = (1..3).any(|at| world.serves(at));
+        assert!(!serves_empty_store, "rule 4; founded before: {has_founded}");
     }
-    assert!((1..3).all(|at| world.data(at).is_none()), "rule 4: the advice founds an empty store");
 }

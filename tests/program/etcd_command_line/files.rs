@@ -105,7 +105,11 @@ async fn a_late_founder_asks_for_a_restart_once_a_restore_is_taken_back() {
     site.logged(0, "the cluster is forming").await;
     let late = site.start(1, &[&list, "--auto-replace"]);
     site.logged(1, "it has restored or imported data").await;
-    site.logged(1, "if that was taken back, start the former cluster's members").await;
+    site.logged(
+        1,
+        "if that was taken back, start only the members that have the former cluster's data",
+    )
+    .await;
 
     drop(restored);
     let _founders = site.found([0, 2]).await;
