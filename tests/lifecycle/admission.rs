@@ -205,7 +205,7 @@ impl World {
         if advice.contains("member with --initial-cluster-state=existing") {
             self.machines[at].flags.plan = Plan::Join;
         }
-        self.start(at);
+        assert!(self.act(Action::Stop, at) && self.act(Action::Start, at));
     }
 
     /// Starts every machine, restarts the founders that ask for it, and lets all take their turns.

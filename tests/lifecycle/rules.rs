@@ -1,7 +1,7 @@
 //! Rules 1 to 5 of `metastore::lifecycle`, checked against the disks and not against its reports.
 
 use metastore::{
-    lifecycle::{Effect, Mark},
+    lifecycle::{Effect, Mark, Plan},
     machine,
     proto::{Identity, Member, Members},
 };
@@ -215,9 +215,13 @@ impl World {
                 world.machines[at].disk.stored.marks.retain(|mark| *mark == Mark::Forcing);
             }
             world.force_without_allies(at, own);
-            // A waiting founder may found as soon as the copy answers, and then counts for its side. It
-            // is stopped too, unless the messages of its peers have made it a rival.
-            let has_founded = |other| self.data(other).is_none() && world.data(other).is_some();
+            // A founder that needs no agreement may found as soon as the copy answers, and then counts
+            // for its side. It is stopped too, unless the messages of its peers have made it a rival.
+            let has_founded = |other: usize| {
+                matches!(self.machines[other].flags.plan, Plan::Majority(_))
+                    && self.data(other).is_none()
+                    && world.data(other).is_some()
+            };
             if !world.serves(at) && self.all().any(has_founded) {
                 world.settle();
                 world.force_without_allies(at, own);
@@ -230,7 +234,12 @@ impl World {
     /// Stops the side of the copy `own`, or everyone if it is alone, and forces it.
     fn force_without_allies(&mut self, at: usize, own: &Data) {
         for other in self.all() {
-            let is_ally = self.data(other).is_some_and(|data| Self::are_allies(own, data));
+            // A founder that has agreed to this cluster founds it as soon as the copy answers.
+            let agreed = self.machines[other].disk.stored.agreement.prepared.as_ref();
+            let is_ally = match self.data(other) {
+                Some(data) => Self::are_allies(own, data),
+                None => agreed.map(machine::cluster_id) == Some(own.identity.cluster_id),
+            };
             if is_ally || own.members().members.len() == 1 {
                 self.machines[other].process = None;
             }
