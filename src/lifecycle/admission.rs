@@ -8,12 +8,11 @@
 
 use std::{collections::BTreeSet, ops::Range, time::Duration};
 
-use super::advice::name;
 use crate::{
     machine,
     proto::{
         AddMember, Alarms, Application, Member, Members, RemoveMember, SetAlarm, command::Op,
-        etcdserverpb::AlarmType, split_urls,
+        etcdserverpb::AlarmType, id_text, split_urls,
     },
 };
 
@@ -132,7 +131,7 @@ impl Admissions {
         let is_other = |member: &&Member| holder.is_none_or(|holder| holder.id != member.id);
         let mut others = members.members.iter().filter(is_other);
         if let Some(joining) = others.find(|other| self.is_joining(other, evidence)) {
-            let joining = name(joining.id);
+            let joining = id_text(joining.id);
             return AdmissionStep::Refuse(format!("member {joining} is still copying the data"));
         }
         match holder {
@@ -155,7 +154,7 @@ impl Admissions {
     fn retire(&self, holder: &Member, evidence: &Evidence) -> AdmissionStep {
         let is_corrupt = |id: u64| machine::is_marked_corrupt(&evidence.alarms, id);
         let is_sound = |id: u64| evidence.running.contains(&id) && !is_corrupt(id);
-        let shown = name(holder.id);
+        let shown = id_text(holder.id);
         if is_sound(holder.id) && !mutant!(DisplaceRunningMember) {
             return AdmissionStep::Refuse(format!("member {shown} still runs"));
         }
@@ -228,7 +227,7 @@ fn holder_of<'a>(
             return Err(format!(
                 "the cluster lists member {} as `{}{separator}{}`; start this member as it is \
                  listed, or remove that one",
-                name(member.id),
+                id_text(member.id),
                 member.name,
                 listed.join(",")
             ));

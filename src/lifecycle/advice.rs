@@ -3,7 +3,12 @@
 //! None of them advises deleting data: only the operator knows whether another copy exists.
 
 use super::{Damage, Mark, Report, Survey};
-use crate::{error::Fatal, machine, proto::Member, raftlog::DurableState};
+use crate::{
+    error::Fatal,
+    machine,
+    proto::{Member, id_text},
+    raftlog::DurableState,
+};
 
 /// Remedy for a member whose id the cluster knows with other data.
 const REPLACE: &str = "remove it from the cluster and add it again under a new id, then start it \
@@ -32,11 +37,6 @@ pub(super) const JOIN_UNAVAILABLE: &str = "it takes no writes at the moment, and
     if they are lost, start the one with the newest data once with --force-new-cluster, and add this \
     member again";
 
-/// Returns an id as its users write it: in hexadecimal if it was derived as in etcd.
-pub(super) fn name(id: u64) -> String {
-    if id > u64::from(u32::MAX) { format!("{id:x}") } else { id.to_string() }
-}
-
 /// Returns the start of a remedy for an id whose digits name another member in hexadecimal.
 fn hexadecimal_hint(id: u64) -> String {
     match (10..=u64::from(u32::MAX)).contains(&id) {
@@ -49,15 +49,15 @@ fn hexadecimal_hint(id: u64) -> String {
 pub(super) fn place(member: &Report) -> String {
     let id = member.hello.member_id;
     match machine::member(member.members(), id) {
-        Some(listed) => format!("member {} at {}", name(id), listed.peer_url),
-        None => format!("member {}", name(id)),
+        Some(listed) => format!("member {} at {}", id_text(id), listed.peer_url),
+        None => format!("member {}", id_text(id)),
     }
 }
 
 /// Begins with etcd's words, because start scripts look for them.
 pub(super) fn already_bootstrapped(id: u64) -> Fatal {
     let hint = hexadecimal_hint(id);
-    let id = name(id);
+    let id = id_text(id);
     Fatal::new(
         format!("member {id} has already been bootstrapped with another data directory"),
         format!("{hint}keep that directory if it exists; if it is lost, {REPLACE}"),
@@ -66,7 +66,7 @@ pub(super) fn already_bootstrapped(id: u64) -> Fatal {
 
 pub(super) fn removed_before(id: u64) -> Fatal {
     let hint = hexadecimal_hint(id);
-    let id = name(id);
+    let id = id_text(id);
     Fatal::new(
         format!("member {id} has already been bootstrapped and removed; ids are never reused"),
         format!(
@@ -78,7 +78,7 @@ pub(super) fn removed_before(id: u64) -> Fatal {
 
 pub(super) fn other_origin(id: u64) -> Fatal {
     Fatal::new(
-        format!("the cluster started from other data or other names than member {}", name(id)),
+        format!("the cluster started from other data or other names than member {}", id_text(id)),
         "to replace that cluster, stop all its members first; to join it, keep this data directory \
          aside, and start with an empty one and --initial-cluster-state=existing (if this member has \
          run there, remove it and add it again first)",
@@ -108,7 +108,7 @@ pub(super) fn cluster_without_quorum(id: u64, witness: &Report) -> String {
         "member {} has already been bootstrapped: {} belongs to an earlier founding, which has no \
          quorum; keep its data, and start its peers or recover from it ({RECOVER}); to \
          found an empty cluster instead, stop it and start the waiting members again",
-        name(id),
+        id_text(id),
         place(witness)
     )
 }
@@ -125,7 +125,7 @@ pub(super) fn empty_beside_other_id(peer: &Report) -> String {
          ({RECOVER}); to found an empty cluster instead, {by_token}stop that cluster and start the \
          waiting members again",
         place(peer),
-        name(peer.hello.cluster_id)
+        id_text(peer.hello.cluster_id)
     )
 }
 
@@ -135,7 +135,7 @@ pub(super) fn empty_beside_etcd(id: u64, etcd: &Report) -> String {
          members, keep their data, and import each into a new directory with `metastore snapshot \
          import`; to found an empty cluster instead, stop every etcd and start the waiting members \
          again",
-        name(id),
+        id_text(id),
         place(etcd)
     )
 }
@@ -193,8 +193,8 @@ pub(super) fn older_copy(id: u64, peer: u64, copied: &DurableState, known: &Dura
         format!(
             "the data directory of member {} is an older copy: it went back to {copied}, but \
              member {} knows that it held {known}",
-            name(id),
-            name(peer)
+            id_text(id),
+            id_text(peer)
         ),
         format!(
             "keep it aside; if the others have a quorum, {REPLACE}; otherwise recover from the member \
@@ -205,7 +205,7 @@ pub(super) fn older_copy(id: u64, peer: u64, copied: &DurableState, known: &Dura
 
 /// Explains the mark of a member whose side has lost to a rival.
 pub(super) fn outranked(id: u64, mark: Mark) -> String {
-    let id = name(id);
+    let id = id_text(id);
     let (what, remedy) = match mark {
         Mark::FoundedTwice => (
             format!(
@@ -319,7 +319,7 @@ pub(super) fn awaiting_other_force(member: &Report) -> String {
 
 pub(super) fn force_without_data(id: u64) -> Fatal {
     Fatal::new(
-        format!("member {} has not received the cluster's data yet", name(id)),
+        format!("member {} has not received the cluster's data yet", id_text(id)),
         "use --force-new-cluster on another member",
     )
 }
@@ -351,7 +351,10 @@ pub(super) fn not_added(id: u64, url: &str, member: &Report) -> String {
 }
 
 pub(super) fn removed_and_applying(id: u64) -> String {
-    format!("member {} was removed; it joins again once a quorum runs (--auto-replace)", name(id))
+    format!(
+        "member {} was removed; it joins again once a quorum runs (--auto-replace)",
+        id_text(id)
+    )
 }
 
 pub(super) fn older_copy_and_applying(older_copy: &Fatal) -> String {
@@ -445,7 +448,7 @@ pub(super) fn too_many_copies(count: usize) -> String {
 }
 
 pub(super) fn admitted(former: u64, id: u64) -> String {
-    format!("the cluster has admitted member {} under the new id {}", name(former), name(id))
+    format!("the cluster has admitted member {} under the new id {}", id_text(former), id_text(id))
 }
 
 #[cfg(test)]

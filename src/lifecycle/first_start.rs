@@ -16,7 +16,7 @@ use crate::{
     config::{ClusterEntry, is_https},
     error::Fatal,
     machine,
-    proto::{FoundingRecord, JoinResponse, Member, Members, join_response::Refusal},
+    proto::{FoundingRecord, JoinResponse, Member, Members, id_text, join_response::Refusal},
 };
 
 /// Number of surveys that may miss a joining member at the URL that it was added with.
@@ -316,7 +316,7 @@ impl Lifecycle {
             Some((url, peer)) => advice::not_added(id, url, peer),
             None => {
                 let others = self.bootstrap.others().into_iter().map(|(id, url)| {
-                    format!("member {} at {url}: {}", advice::name(id), silence(survey, &url))
+                    format!("member {} at {url}: {}", id_text(id), silence(survey, &url))
                 });
                 format!("joining: waiting for {}", Vec::from_iter(others).join("; "))
             }

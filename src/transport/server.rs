@@ -51,6 +51,7 @@ use crate::{
     },
     proto::{
         Application, ForwardBatch, ForwardRequest, FoundingHello, FoundingRecord, JoinRequest,
+        id_text,
     },
     raftlog::DurableState,
 };
@@ -374,8 +375,9 @@ impl Server {
             return forbidden(why);
         }
         let from = caller.from;
+        let shown = id_text(from);
         if from == own.member_id {
-            let why = format!("member {from} cannot be its own peer");
+            let why = format!("member {shown} cannot be its own peer");
             return forbidden(why);
         }
         let verdict = directory.check(from, caller.incarnation);
@@ -389,15 +391,15 @@ impl Server {
             Verdict::Known => {}
             Verdict::Unknown => {
                 self.refresh(directory);
-                return forbidden(format!("member {from} is unknown here"));
+                return forbidden(format!("member {shown} is unknown here"));
             }
             Verdict::Removed => {
-                let why = format!("member {from} was removed");
+                let why = format!("member {shown} was removed");
                 return Err(Refusal::new(StatusCode::GONE, why));
             }
             Verdict::WrongIncarnation => {
                 let why = format!(
-                    "member {from} has lost its data: remove it and add it again under a new id"
+                    "member {shown} has lost its data: remove it and add it again under a new id"
                 );
                 return forbidden(why);
             }
@@ -406,7 +408,7 @@ impl Server {
             && let Some(known) = directory.outdated(from, present)
         {
             let why = format!(
-                "member {from} comes back with an older copy of its data: it has {present}, and \
+                "member {shown} comes back with an older copy of its data: it has {present}, and \
                  had {known}"
             );
             let refusal = Refusal::new(StatusCode::PRECONDITION_FAILED, why);

@@ -7,6 +7,7 @@ use metastore_proto::etcdserverpb::{
     MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest, MoveLeaderRequest,
     ResponseHeader,
 };
+pub use metastore_proto::id_text;
 use serde_json::{Value, json};
 
 use crate::{
@@ -125,11 +126,6 @@ fn peer_url(text: &str) -> Result<String, String> {
 /// Returns whether an id is one of metastore's small numbers, and not one of etcd's hashes.
 fn is_small(id: u64) -> bool {
     u32::try_from(id).is_ok()
-}
-
-/// Returns an id as the member's own log shows it.
-pub fn id_text(id: u64) -> String {
-    if is_small(id) { id.to_string() } else { format!("{id:x}") }
 }
 
 pub fn cluster_id(header: Option<ResponseHeader>) -> u64 {

@@ -1,7 +1,12 @@
-//! Lists of a member's URLs. The first URL of each list has a field of its own, which members of
-//! every version read.
+//! A member's id and its lists of URLs. The first URL of each list has a field of its own, which
+//! members of every version read.
 
 use crate::Member;
+
+/// Returns an id as its users write it: in hexadecimal if it was derived as in etcd.
+pub fn id_text(id: u64) -> String {
+    if id > u64::from(u32::MAX) { format!("{id:x}") } else { id.to_string() }
+}
 
 /// Splits a list of URLs into the first one, which is empty if there is none, and the others.
 pub fn split_urls(urls: &[String]) -> (String, Vec<String>) {

@@ -12,7 +12,7 @@
 
 use std::{collections::BTreeMap, fmt};
 
-use crate::proto::{self, LogPosition, PeerState};
+use crate::proto::{self, LogPosition, PeerState, id_text};
 
 /// The persisted raft state of a member that other members rely on.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -58,7 +58,7 @@ impl fmt::Display for DurableState {
         write!(f, "entry {} of term {} and, in term {term}, ", last.index, last.term)?;
         match vote {
             0 => f.write_str("no vote"),
-            vote => write!(f, "a vote for member {vote}"),
+            vote => write!(f, "a vote for member {}", id_text(*vote)),
         }
     }
 }
@@ -118,6 +118,13 @@ mod tests {
     /// Creates a state from term and vote, then index and term of the last entry.
     fn durable_state(term: u64, vote: u64, index: u64, last_term: u64) -> DurableState {
         DurableState { term, vote, last: LogPosition { index, term: last_term } }
+    }
+
+    #[test]
+    fn a_vote_names_its_member_as_other_messages_do() {
+        let text = |vote| durable_state(7, vote, 41, 6).to_string();
+        assert_eq!(text(12), "entry 41 of term 6 and, in term 7, a vote for member 12");
+        assert!(text(0x8e9e_05c5_2164_694d).ends_with("a vote for member 8e9e05c52164694d"));
     }
 
     #[test]
