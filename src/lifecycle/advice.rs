@@ -37,6 +37,14 @@ pub(super) const JOIN_UNAVAILABLE: &str = "it takes no writes at the moment, and
     if they are lost, start the one with the newest data once with --force-new-cluster, and add this \
     member again";
 
+/// Reason why a peer reports no cluster although it may have the last copy.
+pub(crate) const DAMAGED_PEER: &str = "it has damaged data; keep them, and see its log";
+
+/// Reason why a real etcd does not count. Only the operator knows whether its cluster is the one meant.
+pub(super) const ETCD_PEER: &str = "a real etcd runs there, which cannot be a peer; to move its \
+    cluster to metastore, stop all members, keep their data, and import each with `metastore snapshot \
+    import`";
+
 /// Returns the start of a remedy for an id whose digits name another member in hexadecimal.
 fn hexadecimal_hint(id: u64) -> String {
     match (10..=u64::from(u32::MAX)).contains(&id) {

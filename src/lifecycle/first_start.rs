@@ -445,7 +445,8 @@ fn taken(id: u64, witness: &Report) -> Fatal {
 fn silence<'a>(survey: &'a Survey, url: &str) -> &'a str {
     match survey.answer(url) {
         Some(Err(failure)) => &failure.why,
-        Some(Ok(peer)) if peer.is_etcd() => "a real etcd runs there, which cannot be a peer",
+        Some(Ok(peer)) if peer.is_etcd() => advice::ETCD_PEER,
+        Some(Ok(peer)) if peer.hello.has_damaged_data => advice::DAMAGED_PEER,
         Some(Ok(peer)) if peer.hello.applied_index > 0 => {
             "it is not in the cluster that has listed this member; if that was a leftover, restart this member"
         }

@@ -99,3 +99,18 @@ async fn a_wiped_founder_does_not_pass_for_a_late_one_while_its_witness_is_damag
     site.ends(1, wiped, 1, "has already been bootstrapped").await;
     assert_eq!(site.endpoint(2).get("key").await.as_deref(), Some("acknowledged"));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_joining_member_names_the_damage_of_the_last_copy() {
+    let site = Site::new();
+    drop(site.serve(0, &[HEAL, &site.cluster(1)]).await);
+    fs::write(site.place.path("m0.etcd/member/metastore/raft/CURRENT"), "damaged").expect("write");
+    let _damaged = site.start(0, &[HEAL, &site.cluster(1)]);
+    site.logged(0, "listening for members").await;
+
+    let cause = format!("{}: it has damaged data; keep them", site.peer_url(0));
+    let joining = [&site.cluster(2), "--initial-cluster-state=existing"];
+    site.refuses(1, &joining, &cause).await;
+    let _waiting = site.start(1, &[joining[0], joining[1], HEAL]);
+    site.logged(1, &format!("at {cause}")).await;
+}

@@ -182,7 +182,11 @@ async fn empty_founders_wait_beside_an_etcd_of_their_cluster() {
     etcds.truncate(1);
     let list = site.cluster(3);
     let joining = [&list, "--data-dir=none-1", "--initial-cluster-state=existing"];
-    site.refuses(1, &joining, "import each").await;
+    let remedy = "keep their data, and import each";
+    site.refuses(1, &joining, remedy).await;
+    let healing = site.start(1, &[&joining[..], &["--auto-replace"]].concat());
+    site.logged(1, &format!("to move its cluster to metastore, stop all members, {remedy}")).await;
+    drop(healing);
     // Another token gives another cluster id, as the list of a cluster that has grown does.
     let _empty = [
         site.start(1, &[&list, "--data-dir=none-1"]),

@@ -9,7 +9,7 @@ use super::initial::{Initial, first_missing};
 use crate::{
     config::Config,
     error::Fatal,
-    lifecycle::{IdSearch, Listing, Report},
+    lifecycle::{DAMAGED_PEER, IdSearch, Listing, Report},
     net::tls,
     proto::{Member, Members},
     transport::{CallError, PeerClient},
@@ -60,6 +60,7 @@ async fn ask(client: &PeerClient, listed: &Initial) -> Result<Initial, Fatal> {
         && let Some((answer, url)) = answers.next().await
     {
         match answer {
+            Ok(hello) if hello.has_damaged_data => failures.push(format!("{url}: {DAMAGED_PEER}")),
             Ok(hello) if hello.cluster_id == 0 || hello.members.is_none() => {
                 failures.push(format!("{url} belongs to no cluster yet"));
             }
@@ -77,7 +78,8 @@ async fn ask(client: &PeerClient, listed: &Initial) -> Result<Initial, Fatal> {
                 if client.etcd_members(&url).await.is_some() =>
             {
                 failures.push(format!("{url} is a real etcd, which cannot be a peer"));
-                remedy = "stop all members, and import each with `metastore snapshot import`";
+                remedy = "stop all members, keep their data, and import each with `metastore \
+                    snapshot import`";
             }
             Err(error) => failures.push(format!("{url}: {error}")),
         }
