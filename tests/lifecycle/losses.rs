@@ -178,6 +178,48 @@ fn a_late_founder_names_the_force_of_the_last_copy_once_the_restore_is_taken_bac
     assert!(world.serves(0) && last_copy.is_prefix_of(&world.data_mut(0).log));
 }
 
+/// Returns five machines whose last `wiped` have lost their data, and have met a restore of the first.
+/// That restore was taken back, and the members with data run.
+fn wiped_after_restore_was_taken_back(wiped: usize, heals: bool) -> World {
+    let mut world = grown(empty((5, 5, false)));
+    world.stop_all();
+    let mut world = if heals { world.with_healing() } else { world };
+    world.copy_disk(0);
+    apply(&mut world, Action::Restore, 0);
+    (5 - wiped..5).for_each(|at| apply(&mut world, Action::Wipe, at));
+    assert!(world.process_mut(4).warning.contains("if that was taken back"), "rule 3");
+    apply(&mut world, Action::PutBack, 0);
+    (1..5 - wiped).for_each(|at| apply(&mut world, Action::Start, at));
+    world
+}
+
+#[test]
+fn a_wiped_majority_that_follows_the_advice_founds_nothing_even_while_the_data_are_down() {
+    for (wiped, heals) in [(3, false), (3, true), (4, false), (4, true)] {
+        let mut world = wiped_after_restore_was_taken_back(wiped, heals);
+        let last_copy = world.data_mut(0).clone();
+        (0..5 - wiped).for_each(|at| apply(&mut world, Action::Stop, at));
+        for at in 5 - wiped..5 {
+            world.restart_as_advised(at);
+            world.settle();
+        }
+        let has_founded = (5 - wiped..5).any(|at| world.data(at).is_some());
+        assert!(!has_founded, "rule 4; wiped: {wiped}, healing: {heals}");
+
+        apply(&mut world, Action::Force, 0);
+        for at in 5 - wiped..5 {
+            if !heals {
+                apply(&mut world, Action::Add, at);
+            }
+            (0..2).for_each(|_| world.settle());
+        }
+        for at in 5 - wiped..5 {
+            let has_writes = world.serves(at) && last_copy.is_prefix_of(&world.data_mut(at).log);
+            assert!(has_writes, "{at} does not return; wiped: {wiped}, healing: {heals}");
+        }
+    }
+}
+
 #[test]
 fn a_founder_keeps_no_empty_store_alive_that_began_while_a_volume_was_not_mounted() {
     for is_restored in [false, true] {
