@@ -94,7 +94,7 @@ impl DataDir {
         if free < DiskSpace::MIN_FREE {
             return Err(Fatal::new(
                 format!("only {} MiB are free on the disk of {}", free >> 20, root.display()),
-                format!("free at least {} MiB and start again", DiskSpace::MIN_FREE >> 20),
+                format!("free at least {} MiB and try again", DiskSpace::MIN_FREE >> 20),
             ));
         }
         Ok(Self {

@@ -38,12 +38,13 @@ impl Fatal {
         Self { what: readable(what.into()), remedy: readable(remedy.into()) }
     }
 
-    /// Returns the failure for a read or write that the disk refused.
+    /// Returns the failure for a read or write that the disk refused. The remedy names no start, because
+    /// a start after a failed restore would found an empty cluster.
     pub fn storage(what: impl fmt::Display, cause: impl fmt::Display) -> Self {
         let remedy = if cause.to_string().contains("Too many open files") {
-            "raise the limit on open files (ulimit -n), then start again"
+            "raise the limit on open files (ulimit -n), then try again"
         } else {
-            "check the disk's health, free space and permissions, then start again"
+            "check the disk's health, free space and permissions, then try again"
         };
         Self::new(format!("{what}: {cause}"), remedy)
     }

@@ -30,7 +30,7 @@ pub fn fatal(action: &str, dir: &Path, cause: &str) -> Fatal {
     if cause.starts_with("Corruption") || incomplete {
         Fatal::corrupt(what)
     } else if has(&["No space left", "quota exceeded"]) {
-        Fatal::new(what, "free space on that disk, then start again")
+        Fatal::new(what, "free space on that disk, then try again")
     } else if has(&["Permission denied", "Read-only file system", "Operation not permitted"]) {
         Fatal::new(what, "let this user write there or give this node another --data-dir")
     } else if has(&["Not a directory", "is not directory", "File exists"]) {
