@@ -152,7 +152,8 @@ pub(super) fn empty_beside_damaged(url: &str) -> String {
     format!(
         "the member at {url} has reported damaged data, which may be of this member's cluster; keep \
          them, and start that cluster's members or restore a back-up; to go on without their writes, \
-         stop that member and start the waiting members again without --auto-replace"
+         perhaps with an empty store, stop that member and start the waiting members again without \
+         --auto-replace"
     )
 }
 
@@ -164,7 +165,7 @@ pub(super) fn only_joins(own: &Report) -> &'static str {
          --initial-cluster-state=new"
     } else {
         "it is no founder, and can join only a quorum: keep any data that it has aside, and restore \
-         or import that member too"
+         or import that member too, in the same way"
     }
 }
 
@@ -180,10 +181,10 @@ pub(super) fn silent_voters(silent: &str) -> String {
 pub(super) fn empty_beside_restored(url: &str) -> String {
     format!(
         "the cluster is forming: waiting for {url} (it has restored or imported data: restore or \
-         import this member too; if that was taken back, start only the members that have the former \
-         cluster's data, then move this member's directory aside, {REJOIN}, and do so with each other \
-         member that lacks them; to go on without the restored data instead, stop that member, keep its \
-         data aside, and start the waiting members again without --auto-replace)"
+         import this member too, in the same way; if that was taken back, start only the members that \
+         have the former cluster's data, then move this member's directory aside, {REJOIN}, and do so \
+         with each other member that lacks them; to found an empty cluster instead, stop that member, \
+         keep its data aside, and start the waiting members again without --auto-replace)"
     )
 }
 
@@ -192,7 +193,7 @@ pub(super) fn withdrawn_beside_quorum(met: &str) -> String {
         "this member has met {met}, and the other founders have since had a quorum without those data, \
          perhaps with an empty store; keep those data, and check what the others serve; if theirs is \
          the side to keep, {REJOIN} while they have a quorum; otherwise stop them, keep their data \
-         aside, and restore or import all members"
+         aside, and restore (with etcdutl) or import all members before you start any"
     )
 }
 

@@ -192,7 +192,8 @@ impl World {
         let process = self.machines[at].process.as_ref();
         let advice = "if theirs is the side to keep, restart this member with \
                       --initial-cluster-state=existing while they have a quorum; otherwise stop them, \
-                      keep their data aside, and restore or import all members";
+                      keep their data aside, and restore (with etcdutl) or import all members before you \
+                      start any";
         process.is_some_and(|it| it.warning.ends_with(advice))
     }
 

@@ -10,6 +10,7 @@ use super::{
     Action, World,
     disk::Disk,
     empty, grown,
+    healing::healing,
     misplaced::apply,
     traced,
     world::{listed, url},
@@ -200,6 +201,27 @@ fn members_that_are_wiped_one_by_one_found_a_cluster_after_the_last() {
             assert_eq!(world.serves(at), at == 0, "{shape:?}: machine {at}");
         }
         assert!(world.all().all(|at| world.serves(at)), "{shape:?}");
+    }
+}
+
+#[test]
+fn advice_that_ends_in_an_empty_store_says_so() {
+    for (action, outcome) in [
+        (Action::Restore, "to found an empty cluster instead, stop that member"),
+        (Action::Damage, "perhaps with an empty store, stop that member"),
+    ] {
+        let mut world = grown(healing((3, 3, false)));
+        let written = world.data_mut(0).clone();
+        world.stop_all();
+        apply(&mut world, action, 0);
+        for at in 1..3 {
+            world.machines[at].flags.applicant = None;
+            apply(&mut world, Action::Wipe, at);
+            assert!(world.process_mut(at).warning.contains(outcome), "rule 4: {action:?}");
+        }
+        world.stop_all();
+        (1..3).for_each(|at| apply(&mut world, Action::Start, at));
+        assert!(world.serves(1) && !written.is_prefix_of(&world.data_mut(1).log), "{action:?}");
     }
 }
 
