@@ -171,7 +171,7 @@ fn warn(text: &str) {
 }
 
 fn unwritable(dir: &Path, cause: &io::Error) -> Fatal {
-    Fatal::new(format!("cannot write to {}: {cause}", dir.display()), "check the free space there")
+    Fatal::storage(format!("cannot write to {}", dir.display()), cause)
 }
 
 /// Looks for damage that a file had before its upload, which the checksums of objects cannot show.

@@ -55,7 +55,11 @@ impl DurableState {
 impl fmt::Display for DurableState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { term, vote, last } = self;
-        write!(f, "entry {} of term {} and, in term {term}, ", last.index, last.term)?;
+        // A vote or a request for one shows no entry, and entry 0 would read like an empty log.
+        if last.index > 0 {
+            write!(f, "entry {} of term {} and, ", last.index, last.term)?;
+        }
+        write!(f, "in term {term}, ")?;
         match vote {
             0 => f.write_str("no vote"),
             vote => write!(f, "a vote for member {}", id_text(*vote)),
@@ -125,6 +129,11 @@ mod tests {
         let text = |vote| durable_state(7, vote, 41, 6).to_string();
         assert_eq!(text(12), "entry 41 of term 6 and, in term 7, a vote for member 12");
         assert!(text(0x8e9e_05c5_2164_694d).ends_with("a vote for member 8e9e05c52164694d"));
+    }
+
+    #[test]
+    fn an_unknown_entry_is_not_named() {
+        assert_eq!(durable_state(4, 2, 0, 0).to_string(), "in term 4, a vote for member 2");
     }
 
     #[test]
