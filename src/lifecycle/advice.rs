@@ -169,6 +169,23 @@ pub(super) fn only_joins(own: &Report) -> &'static str {
     }
 }
 
+pub(super) fn dropping_founding(awaited: &str) -> String {
+    format!(
+        "dropping a founding that this member agreed to before --cluster changed or a founder lost its \
+         data: waiting for {awaited} to drop it too"
+    )
+}
+
+/// Explains the wait for founders that were wiped or taken off the list, and so cannot answer.
+pub(super) fn founders_missing(count: usize) -> String {
+    format!(
+        "{}; they may have founded that cluster and written to it, so start them with their former data; \
+         to found an empty cluster instead, keep this member's directory aside, and start it with an \
+         empty one",
+        dropping_founding(&format!("{count} more of its founders"))
+    )
+}
+
 pub(super) fn silent_voters(silent: &str) -> String {
     format!(
         "the cluster is forming: waiting for {silent}; with --auto-replace, a member without data \

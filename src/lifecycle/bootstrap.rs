@@ -30,6 +30,7 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::advice;
 use crate::{
     config::ClusterEntry,
     machine,
@@ -294,15 +295,11 @@ impl Bootstrap {
             }
         }
         let enough = record.founders.len().div_ceil(2);
-        if waiting.is_empty() && declined.len() + 1 < enough {
-            waiting.push(format!("{} more of its founders", enough - 1 - declined.len()));
-        }
         if !waiting.is_empty() {
-            return Some(format!(
-                "dropping an earlier --cluster list, to which this member agreed: waiting for {} \
-                 to drop it too",
-                waiting.join(", ")
-            ));
+            return Some(advice::dropping_founding(&waiting.join(", ")));
+        }
+        if declined.len() + 1 < enough {
+            return Some(advice::founders_missing(enough - 1 - declined.len()));
         }
         let cluster_id = machine::cluster_id(record);
         self.agreement.prepared = None;

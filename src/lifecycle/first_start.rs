@@ -231,10 +231,15 @@ impl Lifecycle {
 
     /// Passes the reports to the bootstrap. Returns a problem that only an operator can solve.
     fn hear_founders(&mut self, survey: &Survey) -> Option<String> {
+        // A damaged member agrees to nothing new. A record with its incarnation could not be left
+        // either, because that may end with its process.
+        let cannot_agree = |peer: &Report| {
+            peer.is_etcd() || (peer.hello.has_damaged_data && peer.hello.prepared.is_none())
+        };
         let mut obstacle = None;
         for (id, url) in self.bootstrap.others() {
             match survey.answer(&url) {
-                Some(Ok(peer)) if peer.is_etcd() => {
+                Some(Ok(peer)) if cannot_agree(peer) => {
                     obstacle = Some(format!("member {id} at {url}: {}", silence(survey, &url)));
                 }
                 Some(Ok(Report { hello, list, .. })) if hello.member_id == id => {

@@ -6,6 +6,7 @@ use metastore::{
     lifecycle::Plan,
     machine,
     proto::{Application, Member},
+    raftlog::Agreement,
 };
 
 use super::{
@@ -152,6 +153,37 @@ fn wiped_founders_wait_for_a_damaged_member_until_they_start_without_it() {
     world.stop_all();
     (1..3).for_each(|at| apply(&mut world, Action::Start, at));
     assert!(world.serves(1) && world.serves(2), "rule 4: the advice does not work");
+}
+
+#[test]
+fn unanimous_founders_name_a_damaged_member_and_agree_to_no_record_with_it() {
+    let mut world = grown(healing((3, 3, true)));
+    world.stop_all();
+    // A damaged raft log loses the agreement, so each start draws another incarnation. Nobody could
+    // then release the others from a record with this one.
+    world.machines[0].disk.stored.agreement = Agreement::default();
+    apply(&mut world, Action::Damage, 0);
+    (1..3).for_each(|at| apply(&mut world, Action::Wipe, at));
+    for at in 1..3 {
+        assert_eq!(world.machines[at].disk.stored.agreement.prepared, None);
+        assert!(world.process_mut(at).warning.contains("it has damaged data"), "rule 3");
+    }
+    (0..2).for_each(|at| apply(&mut world, Action::Wipe, at));
+    assert!(world.all().all(|at| world.serves(at)), "rule 5");
+}
+
+#[test]
+fn unanimous_founders_finish_the_founding_that_a_damaged_member_has_agreed_to() {
+    let mut world = empty((3, 3, true));
+    world.all().for_each(|at| assert!(world.act(Action::Start, at)));
+    // The last to agree founds at once, before the others have heard that.
+    [1, 0].into_iter().for_each(|at| world.survey(at));
+    assert!(world.data(0).is_some() && world.data(1).is_none() && world.data(2).is_none());
+    world.stop_all();
+    let mut world = world.with_healing();
+    apply(&mut world, Action::Damage, 0);
+    world.heal();
+    assert!(world.is_whole(), "rule 2");
 }
 
 #[test]

@@ -264,6 +264,23 @@ fn empty_founders_remember_a_restored_one_while_it_restarts() {
 }
 
 #[test]
+fn a_founder_that_has_agreed_with_a_wiped_majority_names_the_way_out() {
+    let mut world = empty((3, 3, true));
+    world.all().for_each(|at| assert!(world.act(Action::Start, at)));
+    assert!(world.machines[2].disk.stored.agreement.prepared.is_some());
+    world.stop_all();
+    assert!(world.act(Action::Wipe, 0) && world.act(Action::Wipe, 1));
+    assert!(world.act(Action::Start, 2));
+    world.settle();
+    assert!(world.all().all(|at| world.data(at).is_none()));
+    assert!(world.process_mut(2).warning.contains("to found an empty cluster instead"), "rule 3");
+
+    assert!(world.act(Action::Wipe, 2));
+    world.settle();
+    assert!(world.all().all(|at| world.serves(at)), "rule 4: the advice does not work");
+}
+
+#[test]
 fn the_rules_hold_on_random_walks() {
     walks::walk_all(&SHAPES, empty);
 }
