@@ -375,10 +375,9 @@ impl Server {
             return forbidden(why);
         }
         let from = caller.from;
-        let shown = id_text(from);
+        let about_caller = |what: &str| format!("member {} {what}", id_text(from));
         if from == own.member_id {
-            let why = format!("member {shown} cannot be its own peer");
-            return forbidden(why);
+            return forbidden(about_caller("cannot be its own peer"));
         }
         let verdict = directory.check(from, caller.incarnation);
         // First, because no verdict applies to a member of another founding.
@@ -391,26 +390,23 @@ impl Server {
             Verdict::Known => {}
             Verdict::Unknown => {
                 self.refresh(directory);
-                return forbidden(format!("member {shown} is unknown here"));
+                return forbidden(about_caller("is unknown here"));
             }
             Verdict::Removed => {
-                let why = format!("member {shown} was removed");
-                return Err(Refusal::new(StatusCode::GONE, why));
+                return Err(Refusal::new(StatusCode::GONE, about_caller("was removed")));
             }
             Verdict::WrongIncarnation => {
-                let why = format!(
-                    "member {shown} has lost its data: remove it and add it again under a new id"
-                );
+                let why =
+                    about_caller("has lost its data: remove it and add it again under a new id");
                 return forbidden(why);
             }
         }
         if let Some(present) = &caller.durable_state
             && let Some(known) = directory.outdated(from, present)
         {
-            let why = format!(
-                "member {shown} comes back with an older copy of its data: it has {present}, and \
-                 had {known}"
-            );
+            let why = about_caller(&format!(
+                "comes back with an older copy of its data: it has {present}, and had {known}"
+            ));
             let refusal = Refusal::new(StatusCode::PRECONDITION_FAILED, why);
             return Err(Refusal { known: Some(known), ..refusal });
         }
