@@ -148,12 +148,28 @@ pub(super) fn empty_beside_etcd(id: u64, etcd: &Report) -> String {
     )
 }
 
-pub(super) fn empty_beside_damaged(url: &str) -> String {
+/// Names a damaged member and the remedies that keep its cluster's writes.
+fn damaged_member(url: &str) -> String {
     format!(
         "the member at {url} has reported damaged data, which may be of this member's cluster; keep \
-         them, and start that cluster's members or restore a back-up; to go on without their writes, \
-         perhaps with an empty store, stop that member and start the waiting members again without \
-         --auto-replace"
+         them, and start that cluster's members with their data, or restore a back-up"
+    )
+}
+
+pub(super) fn empty_beside_damaged(url: &str) -> String {
+    format!(
+        "{}; to go on without their writes, perhaps with an empty store, stop that member and start the \
+         waiting members again without --auto-replace",
+        damaged_member(url)
+    )
+}
+
+/// Advises a start of the damaged member, because a unanimous founding cannot do without it.
+pub(super) fn damaged_founder(url: &str) -> String {
+    format!(
+        "{}; to found an empty cluster instead, stop that member, keep its directory aside, and start \
+         it with an empty one",
+        damaged_member(url)
     )
 }
 

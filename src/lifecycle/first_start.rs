@@ -201,60 +201,64 @@ impl Lifecycle {
         }
         let obstacle = self.hear_founders(survey);
         loop {
-            let last = match self.bootstrap.step() {
-                Step::Prepare(record) => {
+            let last = match (self.bootstrap.step(), &obstacle) {
+                (Step::Prepare(record), _) => {
                     self.bootstrap.agreement_mut().prepared = Some(record);
                     effects.push(Effect::StoreAgreement(self.bootstrap.agreement().clone()));
                     continue;
                 }
-                Step::Renew => {
+                (Step::Renew, _) => {
                     self.renew(effects);
                     continue;
                 }
-                Step::Found(record) => {
+                (Step::Found(record), _) => {
                     let identity = self.identity(machine::cluster_id(&record));
                     self.lineage.adopt(&machine::founding_members(&record));
                     effects.push(Effect::FoundUnanimously(identity, record));
                     return self.run(effects);
                 }
-                Step::Leave(record) => {
+                // Leaving a record can wait too, because the next one needs all listed founders.
+                (_, Some(obstacle)) => Effect::Warn(obstacle.clone()),
+                (Step::Leave(record), None) => {
                     let mut founders = self.bootstrap.others();
                     founders.retain(|(id, _)| record.founders.iter().any(|it| it.id == *id));
                     Effect::AskToDecline(record, founders)
                 }
-                Step::Stuck(why) => Effect::Warn(obstacle.unwrap_or(why)),
-                Step::Wait(why) => obstacle.map_or(Effect::Wait(why), Effect::Warn),
+                (Step::Stuck(why), None) => Effect::Warn(why),
+                (Step::Wait(why), None) => Effect::Wait(why),
             };
             return effects.push(last);
         }
     }
 
-    /// Passes the reports to the bootstrap. Returns a problem that only an operator can solve.
+    /// Passes the reports to the bootstrap. Returns a problem with a listed founder that only an operator
+    /// can solve. The URLs of an earlier list may have any use by now.
     fn hear_founders(&mut self, survey: &Survey) -> Option<String> {
-        // A damaged member agrees to nothing new. A record with its incarnation could not be left
-        // either, because that may end with its process.
-        let cannot_agree = |peer: &Report| {
-            peer.is_etcd() || (peer.hello.has_damaged_data && peer.hello.prepared.is_none())
-        };
         let mut obstacle = None;
         for (id, url) in self.bootstrap.others() {
-            match survey.answer(&url) {
-                Some(Ok(peer)) if cannot_agree(peer) => {
-                    obstacle = Some(format!("member {id} at {url}: {}", silence(survey, &url)));
+            let why = match survey.answer(&url) {
+                Some(Ok(peer)) if peer.is_etcd() => {
+                    format!("member {id} at {url}: {}", advice::ETCD_PEER)
                 }
+                // A damaged member runs on empty databases, with a new incarnation at each start. It would
+                // pass for a wiped one, and could not release the others from a record with it.
+                Some(Ok(peer)) if peer.hello.has_damaged_data => advice::damaged_founder(&url),
                 Some(Ok(Report { hello, list, .. })) if hello.member_id == id => {
                     self.bootstrap.hear(&url, Heard { hello: hello.clone(), list: list.clone() });
+                    continue;
                 }
                 Some(Ok(Report { hello, .. })) => {
                     let found = hello.member_id;
-                    let why = format!("{url} is member {found}, but --cluster says {id}");
-                    obstacle = Some(why + ": correct --cluster");
+                    format!("{url} is member {found}, but --cluster says {id}: correct --cluster")
                 }
                 Some(Err(failure)) if failure.is_stranger => {
-                    obstacle = Some(format!("member {id} at {url}: {}", failure.why));
+                    format!("member {id} at {url}: {}", failure.why)
                 }
                 // The founder has not started yet, or has stopped.
-                _ => {}
+                _ => continue,
+            };
+            if self.options.listed.contains(&ClusterEntry { id, url }) {
+                obstacle = Some(why);
             }
         }
         obstacle

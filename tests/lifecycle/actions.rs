@@ -40,6 +40,8 @@ pub enum Action {
     Remove,
     /// Makes its data unreadable.
     Damage,
+    /// Makes damaged data readable again, before they are set aside.
+    Repair,
     /// Raises the CORRUPT alarm for it.
     Accuse,
     /// Gives it `--auto-replace`, or takes that flag away.
@@ -63,7 +65,7 @@ impl Action {
     ];
 
     /// Actions on machines with `--auto-replace`, which add themselves.
-    pub const HEALING: [Self; 10] = [
+    pub const HEALING: [Self; 11] = [
         Self::Start,
         Self::Stop,
         Self::Cut,
@@ -73,6 +75,7 @@ impl Action {
         Self::Force,
         Self::Remove,
         Self::Damage,
+        Self::Repair,
         Self::Accuse,
     ];
 
@@ -86,7 +89,7 @@ impl World {
         if self.has_mixed_flags {
             return [&Action::HEALING[..], &Action::MIXED_FLAGS].concat();
         }
-        Vec::from(if self.heals() { Action::HEALING } else { Action::ALL })
+        if self.heals() { Action::HEALING.to_vec() } else { Action::ALL.to_vec() }
     }
 
     /// Carries out an action. Returns `false` if it is impossible or changes nothing.
@@ -105,6 +108,10 @@ impl World {
             Action::Damage => {
                 let disk = &mut self.machines[at].disk;
                 disk.data.take().map(|data| disk.damaged = Some(data)).is_some()
+            }
+            Action::Repair => {
+                let disk = &mut self.machines[at].disk;
+                disk.damaged.take().map(|data| disk.data = Some(data)).is_some()
             }
             Action::Start => self.machines[at].process.is_none(),
             Action::Wipe => {

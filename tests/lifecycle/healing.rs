@@ -6,7 +6,6 @@ use metastore::{
     lifecycle::Plan,
     machine,
     proto::{Application, Member},
-    raftlog::Agreement,
 };
 
 use super::{
@@ -155,35 +154,68 @@ fn wiped_founders_wait_for_a_damaged_member_until_they_start_without_it() {
     assert!(world.serves(1) && world.serves(2), "rule 4: the advice does not work");
 }
 
+/// Checks that a unanimous founder waits for the damaged machine 0, and names the way out.
+fn check_names_damage(world: &mut World, at: usize) {
+    assert!(world.data(at).is_none());
+    let warning = &world.process_mut(at).warning;
+    assert!(warning.contains(&format!("{} has reported damaged data", url(0))), "{warning}");
+    assert!(warning.ends_with("keep its directory aside, and start it with an empty one"));
+}
+
 #[test]
 fn unanimous_founders_name_a_damaged_member_and_agree_to_no_record_with_it() {
     let mut world = grown(healing((3, 3, true)));
     world.stop_all();
-    // A damaged raft log loses the agreement, so each start draws another incarnation. Nobody could
-    // then release the others from a record with this one.
-    world.machines[0].disk.stored.agreement = Agreement::default();
     apply(&mut world, Action::Damage, 0);
     (1..3).for_each(|at| apply(&mut world, Action::Wipe, at));
     for at in 1..3 {
         assert_eq!(world.machines[at].disk.stored.agreement.prepared, None);
-        assert!(world.process_mut(at).warning.contains("it has damaged data"), "rule 3");
+        check_names_damage(&mut world, at);
     }
     (0..2).for_each(|at| apply(&mut world, Action::Wipe, at));
     assert!(world.all().all(|at| world.serves(at)), "rule 5");
 }
 
-#[test]
-fn unanimous_founders_finish_the_founding_that_a_damaged_member_has_agreed_to() {
+/// Returns stopped unanimous founders that have all agreed, and of which only the first has founded.
+fn founded_by_one() -> World {
     let mut world = empty((3, 3, true));
     world.all().for_each(|at| assert!(world.act(Action::Start, at)));
     // The last to agree founds at once, before the others have heard that.
     [1, 0].into_iter().for_each(|at| world.survey(at));
     assert!(world.data(0).is_some() && world.data(1).is_none() && world.data(2).is_none());
     world.stop_all();
-    let mut world = world.with_healing();
+    world.with_healing()
+}
+
+#[test]
+fn unanimous_founders_go_on_once_the_only_one_that_has_founded_is_repaired_or_wiped() {
+    for remedy in [Action::Repair, Action::Wipe] {
+        let mut world = founded_by_one();
+        apply(&mut world, Action::Damage, 0);
+        world.heal();
+        (1..3).for_each(|at| check_names_damage(&mut world, at));
+        apply(&mut world, remedy, 0);
+        assert!(world.is_whole(), "{remedy:?}");
+    }
+}
+
+#[test]
+fn a_founder_that_must_drop_its_founding_names_a_damaged_member_first() {
+    let mut world = founded_by_one();
     apply(&mut world, Action::Damage, 0);
-    world.heal();
-    assert!(world.is_whole(), "rule 2");
+    apply(&mut world, Action::Wipe, 1);
+    apply(&mut world, Action::Start, 2);
+    check_names_damage(&mut world, 2);
+
+    let mut repaired = world.clone();
+    apply(&mut repaired, Action::Repair, 0);
+    repaired.heal();
+    assert!(repaired.is_whole());
+
+    apply(&mut world, Action::Wipe, 0);
+    assert!(world.process_mut(2).warning.contains("keep this member's directory aside"));
+    apply(&mut world, Action::Wipe, 2);
+    assert!(world.is_whole(), "rule 4: the advice does not work");
 }
 
 #[test]

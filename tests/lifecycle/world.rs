@@ -15,6 +15,7 @@ use metastore::{
     },
     machine,
     proto::{Alarms, Member, Members},
+    raftlog::Agreement,
 };
 
 use super::{
@@ -85,6 +86,8 @@ impl Machine {
         {
             let lineage = stored.lineage.clone();
             applicant.damage = Some(Damage { what: "a file is damaged".to_owned(), lineage });
+            // It runs on empty databases, which are new at each start.
+            stored.agreement = Agreement { incarnation: seed, ..Agreement::default() };
             stored.contacts.extend(listed(&data.members()));
             stored.marks.clear();
         }
