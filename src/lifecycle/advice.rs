@@ -6,7 +6,7 @@ use super::{Damage, Mark, Report, Survey};
 use crate::{
     error::Fatal,
     machine,
-    proto::{Member, id_text},
+    proto::{Member, id_text, is_small_id},
     raftlog::DurableState,
 };
 
@@ -41,13 +41,13 @@ pub(super) const JOIN_UNAVAILABLE: &str = "it takes no writes at the moment, and
 pub(crate) const DAMAGED_PEER: &str = "it has damaged data; keep them, and see its log";
 
 /// Reason why a real etcd does not count. Only the operator knows whether its cluster is the one meant.
-pub(super) const ETCD_PEER: &str = "a real etcd runs there, which cannot be a peer; to move its \
-    cluster to metastore, stop all members, keep their data, and import each with `metastore snapshot \
-    import`";
+pub(crate) const ETCD_PEER: &str = "a real etcd runs there, which cannot be a peer; to move its \
+    cluster to metastore, stop all members, keep their data, and import each into a new directory with \
+    `metastore snapshot import`";
 
 /// Returns the start of a remedy for an id whose digits name another member in hexadecimal.
 fn hexadecimal_hint(id: u64) -> String {
-    match (10..=u64::from(u32::MAX)).contains(&id) {
+    match id >= 10 && is_small_id(id) {
         true => format!("if etcdctl printed {id}, that is hexadecimal: write 0x{id}. Otherwise "),
         false => String::new(),
     }
@@ -139,10 +139,8 @@ pub(super) fn empty_beside_other_id(peer: &Report) -> String {
 
 pub(super) fn empty_beside_etcd(id: u64, etcd: &Report) -> String {
     format!(
-        "member {} has already been bootstrapped: {} is a real etcd of its cluster; stop all \
-         members, keep their data, and import each into a new directory with `metastore snapshot \
-         import`; to found an empty cluster instead, stop every etcd and start the waiting members \
-         again",
+        "member {} has already been bootstrapped: {} belongs to its cluster, and {ETCD_PEER}; to found \
+         an empty cluster instead, stop every etcd and start the waiting members again",
         id_text(id),
         place(etcd)
     )

@@ -65,7 +65,7 @@ use crate::{
 };
 
 pub use admission::{ASSIGNED_IDS, AdmissionStep, Admissions, Evidence};
-pub(crate) use advice::DAMAGED_PEER;
+pub(crate) use advice::{DAMAGED_PEER, ETCD_PEER};
 pub use forcing::forced_members;
 pub use healing::{Applicant, Damage, SetAsideCopy};
 pub use interface::{Effect, Event, Mark, Options, Plan, Replicated, Stored};

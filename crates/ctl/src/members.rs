@@ -8,6 +8,7 @@ use metastore_proto::etcdserverpb::{
     ResponseHeader,
 };
 pub use metastore_proto::id_text;
+use metastore_proto::is_small_id;
 use serde_json::{Value, json};
 
 use crate::{
@@ -123,11 +124,6 @@ fn peer_url(text: &str) -> Result<String, String> {
     }
 }
 
-/// Returns whether an id is one of metastore's small numbers, and not one of etcd's hashes.
-fn is_small(id: u64) -> bool {
-    u32::try_from(id).is_ok()
-}
-
 pub fn cluster_id(header: Option<ResponseHeader>) -> u64 {
     header.unwrap_or_default().cluster_id
 }
@@ -230,18 +226,18 @@ async fn add(client: &mut Client, out: &mut Output, mut new: Member, follow: &st
 fn start_command(new: &Member, members: &[Member]) -> String {
     let quoted = |text: &str| shlex::try_quote(text).unwrap_or_default().into_owned();
     let name = |member: &Member| match if member.id == new.id { &new.name } else { &member.name } {
-        _ if is_small(new.id) => member.id.to_string(),
+        _ if is_small_id(new.id) => member.id.to_string(),
         name if name.is_empty() => format!("member-{:x}", member.id),
         name => name.clone(),
     };
     // `--cluster` takes one URL for each member, and `--initial-cluster` needs all.
-    let max_urls = if is_small(new.id) { 1 } else { usize::MAX };
+    let max_urls = if is_small_id(new.id) { 1 } else { usize::MAX };
     let entries = members.iter().flat_map(|member| {
         member.peer_ur_ls.iter().take(max_urls).map(move |url| format!("{}={url}", name(member)))
     });
     let own = quoted(&name(new));
     let cluster = quoted(&entries.collect::<Vec<_>>().join(","));
-    if is_small(new.id) {
+    if is_small_id(new.id) {
         let port =
             new.client_ur_ls.first().and_then(|url| url.parse::<http::Uri>().ok()?.port_u16());
         let port = port.map(|port| format!(" --port {port}")).unwrap_or_default();

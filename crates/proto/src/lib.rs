@@ -21,7 +21,7 @@ pub mod txn_json;
 pub mod urls;
 
 pub use keys::{End, KeyRange};
-pub use members::{id_text, split_urls};
+pub use members::{id_text, is_small_id, split_urls};
 pub use metastore::v1::*;
 pub use prefix::prefix_range;
 pub use stamps::STAMPS_METADATA;

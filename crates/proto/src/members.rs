@@ -3,9 +3,14 @@
 
 use crate::Member;
 
+/// Returns whether an id is one of metastore's small numbers, and not one of etcd's hashes.
+pub fn is_small_id(id: u64) -> bool {
+    u32::try_from(id).is_ok()
+}
+
 /// Returns an id as its users write it: in hexadecimal if it was derived as in etcd.
 pub fn id_text(id: u64) -> String {
-    if id > u64::from(u32::MAX) { format!("{id:x}") } else { id.to_string() }
+    if is_small_id(id) { id.to_string() } else { format!("{id:x}") }
 }
 
 /// Splits a list of URLs into the first one, which is empty if there is none, and the others.

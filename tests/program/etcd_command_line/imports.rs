@@ -193,7 +193,8 @@ async fn empty_founders_wait_beside_an_etcd_of_their_cluster() {
         site.start(2, &[&list, "--data-dir=none-2", "--initial-cluster-token=other"]),
     ];
     for member in [1, 2] {
-        site.logged(member, &format!("{} is a real etcd of its cluster", site.peer_url(0))).await;
+        let cause = format!("{} belongs to its cluster, and a real etcd runs", site.peer_url(0));
+        site.logged(member, &cause).await;
         assert!(!site.log(member).contains("founded cluster"), "{}", site.log(member));
     }
 }
@@ -224,7 +225,7 @@ async fn a_sole_founder_refuses_writes_once_a_quorum_of_its_etcds_has_called() {
     drop(etcds.remove(0));
     let _empty = site.start(0, &[&site.cluster(1), "--data-dir=none"]);
     // A call may arrive before the founding, or after it.
-    let causes = ["is a real etcd", "the cluster was founded twice"];
+    let causes = ["a real etcd runs there", "the cluster was founded twice"];
     eventually("a cause", async || causes.iter().find(|it| site.log(0).contains(**it))).await;
     eventually("a put is refused", async || {
         let answer = site.endpoint(0).request(Method::PUT, "/key", "value").await.ok()?;

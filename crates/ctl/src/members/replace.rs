@@ -4,7 +4,7 @@ use metastore_proto::{HEALTH_INTERVAL, etcdserverpb::Member, urls};
 use serde_json::Value;
 use tokio::time::{Duration, Instant, sleep};
 
-use super::{add, cluster_id, confirm_removal, find, id_text, is_small, list, remove};
+use super::{add, cluster_id, confirm_removal, find, id_text, is_small_id, list, remove};
 use crate::{
     client::{Client, Mode, PAUSE},
     error::{Error, Result},
@@ -39,7 +39,7 @@ pub(super) async fn run(
     // The overview of the cluster waits for frozen members.
     client.timeout = client.timeout.max(status::PROBE);
     let replication = standby::replication(client).await?;
-    let may_be_etcd = replication.is_none() && !is_small(old.id);
+    let may_be_etcd = replication.is_none() && !is_small_id(old.id);
     check_stopped(client, old, may_be_etcd).await?;
     if confirm_removal(client, old, yes)? {
         // The member may have returned while the question waited.

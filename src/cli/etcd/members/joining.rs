@@ -9,7 +9,7 @@ use super::initial::{Initial, first_missing};
 use crate::{
     config::Config,
     error::Fatal,
-    lifecycle::{DAMAGED_PEER, IdSearch, Listing, Report},
+    lifecycle::{DAMAGED_PEER, ETCD_PEER, IdSearch, Listing, Report},
     net::tls,
     proto::{Member, Members},
     transport::{CallError, PeerClient},
@@ -77,9 +77,8 @@ async fn ask(client: &PeerClient, listed: &Initial) -> Result<Initial, Fatal> {
             Err(CallError::Refused { status: 404, .. })
                 if client.etcd_members(&url).await.is_some() =>
             {
-                failures.push(format!("{url} is a real etcd, which cannot be a peer"));
-                remedy = "stop all members, keep their data, and import each with `metastore \
-                    snapshot import`";
+                failures.push(format!("{url} is a real etcd"));
+                remedy = ETCD_PEER;
             }
             Err(error) => failures.push(format!("{url}: {error}")),
         }
