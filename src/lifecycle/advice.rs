@@ -165,8 +165,8 @@ pub(super) fn empty_beside_damaged(url: &str) -> String {
 /// Advises a start of the damaged member, because a unanimous founding cannot do without it.
 pub(super) fn damaged_founder(url: &str) -> String {
     format!(
-        "{}; to found an empty cluster instead, stop that member, keep its directory aside, and start \
-         it with an empty one",
+        "{} on that member alone; to found an empty cluster instead, stop that member, keep its \
+         directory aside, and start it with an empty one",
         damaged_member(url)
     )
 }

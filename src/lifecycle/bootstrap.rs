@@ -162,7 +162,9 @@ impl Bootstrap {
         let record = FoundingRecord { founders };
         let lists = others.iter().find_map(|heard| self.other_list(heard));
         let objection = || others.iter().find_map(|heard| self.objection(&heard.hello, &record));
-        if let Some(why) = lists {
+        // Waiting for the missing founders is of no use if another one belongs to a cluster.
+        let member = others.iter().find(|heard| heard.hello.cluster_id != 0);
+        if let Some(why) = lists.or_else(|| self.objection(&member?.hello, &record)) {
             Step::Stuck(why)
         } else if !missing.is_empty() {
             Step::Wait(format!("the cluster is forming: waiting for {}", missing.join(", ")))

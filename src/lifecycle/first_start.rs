@@ -234,15 +234,24 @@ impl Lifecycle {
     /// Passes the reports to the bootstrap. Returns a problem with a listed founder that only an operator
     /// can solve. The URLs of an earlier list may have any use by now.
     fn hear_founders(&mut self, survey: &Survey) -> Option<String> {
+        let lists_cluster =
+            self.options.listed.iter().any(|it| survey.running_at(&it.url).is_some());
         let mut obstacle = None;
         for (id, url) in self.bootstrap.others() {
             let why = match survey.answer(&url) {
                 Some(Ok(peer)) if peer.is_etcd() => {
-                    format!("member {id} at {url}: {}", advice::ETCD_PEER)
+                    format!(
+                        "member {id} at {url}: {}; otherwise correct --cluster",
+                        advice::ETCD_PEER
+                    )
                 }
                 // A damaged member runs on empty databases, with a new incarnation at each start. It would
                 // pass for a wiped one, and could not release the others from a record with it.
-                Some(Ok(peer)) if peer.hello.has_damaged_data => advice::damaged_founder(&url),
+                Some(Ok(peer)) if peer.hello.has_damaged_data => match lists_cluster {
+                    // That cluster is the obstacle, and may well work without a restore.
+                    true => continue,
+                    false => advice::damaged_founder(&url),
+                },
                 Some(Ok(Report { hello, list, .. })) if hello.member_id == id => {
                     self.bootstrap.hear(&url, Heard { hello: hello.clone(), list: list.clone() });
                     continue;

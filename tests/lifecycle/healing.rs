@@ -11,6 +11,7 @@ use metastore::{
 use super::{
     Shape,
     actions::Action,
+    admission::applicant,
     empty, grown,
     misplaced::apply,
     world::{World, url},
@@ -174,6 +175,21 @@ fn unanimous_founders_name_a_damaged_member_and_agree_to_no_record_with_it() {
     }
     (0..2).for_each(|at| apply(&mut world, Action::Wipe, at));
     assert!(world.all().all(|at| world.serves(at)), "rule 5");
+}
+
+#[test]
+fn a_newcomer_with_the_flags_of_a_founder_is_told_to_join_although_a_member_is_down_or_damaged() {
+    for loss in [Action::Stop, Action::Damage] {
+        let mut world = empty((4, 3, true));
+        (0..3).for_each(|at| apply(&mut world, Action::Start, at));
+        world.machines[0].flags.applicant = Some(applicant(0));
+        apply(&mut world, loss, 0);
+        world.machines[3].flags.plan = Plan::Unanimous;
+        apply(&mut world, Action::Start, 3);
+        assert!(world.serves(1) && world.serves(2));
+        let warning = &world.process_mut(3).warning;
+        assert!(warning.contains("add this member there"), "{loss:?}: {warning}");
+    }
 }
 
 /// Returns stopped unanimous founders that have all agreed, and of which only the first has founded.

@@ -77,7 +77,7 @@ async fn ask(client: &PeerClient, listed: &Initial) -> Result<Initial, Fatal> {
             Err(CallError::Refused { status: 404, .. })
                 if client.etcd_members(&url).await.is_some() =>
             {
-                failures.push(format!("{url} is a real etcd"));
+                failures.push(format!("{url} does not run metastore"));
                 remedy = ETCD_PEER;
             }
             Err(error) => failures.push(format!("{url}: {error}")),
