@@ -6,7 +6,7 @@ use super::{Damage, Mark, Report, Survey};
 use crate::{
     error::Fatal,
     machine,
-    proto::{Member, id_text, is_small_id},
+    proto::{FoundingHello, Member, id_text, is_small_id},
     raftlog::DurableState,
 };
 
@@ -165,8 +165,8 @@ pub(super) fn empty_beside_damaged(url: &str) -> String {
 /// Advises a start of the damaged member, because a unanimous founding cannot do without it.
 pub(super) fn damaged_founder(url: &str) -> String {
     format!(
-        "{} on that member alone; to found an empty cluster instead, stop that member, keep its \
-         directory aside, and start it with an empty one",
+        "{} on that member alone (give the restore its --id, and only its URL in --cluster); to found an \
+         empty cluster instead, stop that member, keep its directory aside, and start it with an empty one",
         damaged_member(url)
     )
 }
@@ -181,6 +181,14 @@ pub(super) fn only_joins(own: &Report) -> &'static str {
         "it is no founder, and can join only a quorum: keep any data that it has aside, and restore \
          or import that member too, in the same way"
     }
+}
+
+pub(super) fn founder_in_cluster(founder: &FoundingHello, url: &str) -> String {
+    format!(
+        "member {} at {url} belongs to cluster {}, which this member has not joined: add this member \
+         there unless it is listed, and start it with --join, or correct --cluster",
+        founder.member_id, founder.cluster_id
+    )
 }
 
 pub(super) fn dropping_founding(awaited: &str) -> String {

@@ -162,9 +162,7 @@ impl Bootstrap {
         let record = FoundingRecord { founders };
         let lists = others.iter().find_map(|heard| self.other_list(heard));
         let objection = || others.iter().find_map(|heard| self.objection(&heard.hello, &record));
-        // Waiting for the missing founders is of no use if another one belongs to a cluster.
-        let member = others.iter().find(|heard| heard.hello.cluster_id != 0);
-        if let Some(why) = lists.or_else(|| self.objection(&member?.hello, &record)) {
+        if let Some(why) = lists {
             Step::Stuck(why)
         } else if !missing.is_empty() {
             Step::Wait(format!("the cluster is forming: waiting for {}", missing.join(", ")))
@@ -332,12 +330,8 @@ impl Bootstrap {
         let id = hello.member_id;
         if hello.cluster_id != 0 && hello.cluster_id != machine::cluster_id(record) {
             let listed = self.founders.iter().find(|entry| entry.id == id);
-            return Some(format!(
-                "member {id} at {} belongs to cluster {}, which does not have this member: add \
-                 this member there and start it with --join, or correct --cluster",
-                listed.map_or("another address", |entry| &entry.url),
-                hello.cluster_id
-            ));
+            let url = listed.map_or("another address", |entry| &entry.url);
+            return Some(advice::founder_in_cluster(hello, url));
         }
         let theirs = hello.prepared.as_ref().filter(|theirs| *theirs != record)?;
         if let Some(why) = lists::difference(record, id, theirs) {

@@ -200,6 +200,8 @@ impl Lifecycle {
             return;
         }
         let obstacle = self.hear_founders(survey);
+        // A cluster outranks other obstacles, whose remedies could replace it although it works.
+        let obstacle = self.founder_in_other_cluster(survey).or(obstacle);
         loop {
             let last = match (self.bootstrap.step(), &obstacle) {
                 (Step::Prepare(record), _) => {
@@ -234,8 +236,6 @@ impl Lifecycle {
     /// Passes the reports to the bootstrap. Returns a problem with a listed founder that only an operator
     /// can solve. The URLs of an earlier list may have any use by now.
     fn hear_founders(&mut self, survey: &Survey) -> Option<String> {
-        let lists_cluster =
-            self.options.listed.iter().any(|it| survey.running_at(&it.url).is_some());
         let mut obstacle = None;
         for (id, url) in self.bootstrap.others() {
             let why = match survey.answer(&url) {
@@ -247,11 +247,7 @@ impl Lifecycle {
                 }
                 // A damaged member runs on empty databases, with a new incarnation at each start. It would
                 // pass for a wiped one, and could not release the others from a record with it.
-                Some(Ok(peer)) if peer.hello.has_damaged_data => match lists_cluster {
-                    // That cluster is the obstacle, and may well work without a restore.
-                    true => continue,
-                    false => advice::damaged_founder(&url),
-                },
+                Some(Ok(peer)) if peer.hello.has_damaged_data => advice::damaged_founder(&url),
                 Some(Ok(Report { hello, list, .. })) if hello.member_id == id => {
                     self.bootstrap.hear(&url, Heard { hello: hello.clone(), list: list.clone() });
                     continue;
@@ -271,6 +267,16 @@ impl Lifecycle {
             }
         }
         obstacle
+    }
+
+    /// Returns the advice beside a listed founder whose cluster is not the one that this member agreed to.
+    fn founder_in_other_cluster(&self, survey: &Survey) -> Option<String> {
+        let agreed = self.bootstrap.agreement().prepared.as_ref().map(machine::cluster_id);
+        self.options.listed.iter().find_map(|ClusterEntry { id, url }| {
+            let hello = &survey.running_at(url)?.hello;
+            let is_other = hello.member_id == *id && Some(hello.cluster_id) != agreed;
+            is_other.then(|| advice::founder_in_cluster(hello, url))
+        })
     }
 
     /// Leaves a record that was based on an earlier list, unless its cluster may still be founded.

@@ -189,6 +189,11 @@ fn a_newcomer_with_the_flags_of_a_founder_is_told_to_join_although_a_member_is_d
         assert!(world.serves(1) && world.serves(2));
         let warning = &world.process_mut(3).warning;
         assert!(warning.contains("add this member there"), "{loss:?}: {warning}");
+
+        (1..3).for_each(|at| apply(&mut world, Action::Stop, at));
+        world.process_mut(3).warning.clear();
+        world.survey(3);
+        assert!(!world.process_mut(3).warning.contains("belongs to cluster"), "it has stopped");
     }
 }
 
@@ -232,6 +237,19 @@ fn a_founder_that_must_drop_its_founding_names_a_damaged_member_first() {
     assert!(world.process_mut(2).warning.contains("keep this member's directory aside"));
     apply(&mut world, Action::Wipe, 2);
     assert!(world.is_whole(), "rule 4: the advice does not work");
+}
+
+#[test]
+fn a_founder_that_must_drop_its_founding_names_another_cluster_before_a_damaged_member() {
+    let mut world = founded_by_one();
+    apply(&mut world, Action::Damage, 0);
+    world.machines[1].flags.listed.retain(|entry| entry.id == 2);
+    apply(&mut world, Action::Wipe, 1);
+    assert!(world.serves(1));
+    world.machines[2].flags.applicant = None;
+    apply(&mut world, Action::Start, 2);
+    let warning = &world.process_mut(2).warning;
+    assert!(warning.contains("add this member there"), "{warning}");
 }
 
 #[test]
