@@ -1,7 +1,7 @@
 //! An etcd that the playground's cluster follows, and the move from it.
 
 use std::{
-    fs::File,
+    fs::{self, File},
     os::unix::process::CommandExt as _,
     path::Path,
     process::{Child, Command, Stdio},
@@ -19,6 +19,15 @@ use crate::{
     },
 };
 
+/// Name of the file that takes etcd's output.
+const LOG: &str = "etcd.log";
+
+/// Words that etcd logs once it has bound its ports and has a leader.
+const READY: &str = "ready to serve client requests";
+
+/// Number of starts, each with other ports, before an etcd that keeps ending is an error.
+const MAX_STARTS: usize = 3;
+
 /// The `etcd` on the `PATH`, as a cluster of one. Dropping it kills the process.
 pub struct Etcd {
     pub url: String,
@@ -26,15 +35,39 @@ pub struct Etcd {
 }
 
 impl Etcd {
-    /// Starts the process, with its data and its log in a directory.
-    pub fn spawn(dir: &Path) -> Result<Self, Fatal> {
+    /// Starts the process, with its data and its log in a directory, and waits until it is ready.
+    ///
+    /// Another process can take a free port first. Only the log shows that this etcd has it: an answer
+    /// at the URL may come from somebody else's, which the playground must not write to or fence.
+    pub async fn start(dir: &Path) -> Result<Self, Fatal> {
+        let mut log = String::new();
+        for _ in 0..MAX_STARTS {
+            let mut etcd = Self::spawn(dir)?;
+            let begun = Instant::now();
+            let mut has_ended = false;
+            while !has_ended {
+                sleep(POLL).await;
+                has_ended = etcd.child.try_wait().map_err(refused("wait for etcd"))?.is_some();
+                log = fs::read_to_string(dir.join(LOG)).map_err(refused("read etcd's log"))?;
+                if !has_ended && log.contains(READY) {
+                    return Ok(etcd);
+                }
+                if begun.elapsed() > PATIENCE {
+                    return Err(not_ready(&log));
+                }
+            }
+        }
+        Err(not_ready(&log))
+    }
+
+    fn spawn(dir: &Path) -> Result<Self, Fatal> {
         let new_url = || {
             let port = free_port().map_err(refused("find a free port"))?;
             Ok::<_, Fatal>(format!("http://127.0.0.1:{port}"))
         };
         let url = new_url()?;
         let peer_url = new_url()?;
-        let log = File::create(dir.join("etcd.log")).map_err(refused("write etcd's log"))?;
+        let log = File::create(dir.join(LOG)).map_err(refused("write etcd's log"))?;
         let mut command = Command::new("etcd");
         command.arg("--data-dir").arg(dir.join("etcd"));
         command.args(["--listen-client-urls", &url, "--advertise-client-urls", &url]);
@@ -102,6 +135,14 @@ impl Drop for Etcd {
     fn drop(&mut self) {
         self.kill();
     }
+}
+
+/// Quotes the last line of etcd's log, which is deleted with the playground's directory.
+fn not_ready(log: &str) -> Fatal {
+    Fatal::new(
+        format!("etcd has not become ready: {:?}", log.lines().last().unwrap_or_default()),
+        "check the `etcd` on the PATH, or leave out --from-etcd",
+    )
 }
 
 async fn describe(client: &mut Client) -> Result<Replication, metastore_client::Error> {

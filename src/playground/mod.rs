@@ -96,7 +96,9 @@ fn run_with(
         };
         let _lock = layout::lock(dir)?;
         let mut cluster = Cluster::new(dir, Layout::open(dir, members, port)?)?;
-        cluster.etcd = from_etcd.then(|| Etcd::spawn(dir)).transpose()?;
+        if from_etcd {
+            cluster.etcd = Some(Etcd::start(dir).await?);
+        }
         let load = Load::start(cluster.http.clone());
         load.set_etcd(cluster.etcd.as_ref().map(|etcd| etcd.url.clone()));
         tokio::select! {

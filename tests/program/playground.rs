@@ -4,6 +4,7 @@ use std::{
     fs,
     io::{BufRead as _, BufReader, Write as _},
     net::{TcpListener, TcpStream},
+    os::unix::fs::PermissionsExt as _,
     process::{Child, Command, Stdio},
     sync::{Mutex, mpsc},
     thread,
@@ -272,14 +273,42 @@ fn keys_need_no_enter_and_the_terminal_is_restored() {
     assert_eq!(fs::read_dir(site.dir.path()).expect("a list").count(), 0, "temporary data remain");
 }
 
+/// Returns a playground's command whose `etcd` finds its port taken in its first starts.
+fn with_failing_etcd(site: &Site, failures: usize) -> Command {
+    let path = std::env::var("PATH").expect("a PATH");
+    let etcd = site.dir.path().join("etcd");
+    let script = format!(
+        r#"#!/bin/sh
+echo >>"$0.starts"
+[ $(wc -l <"$0.starts") -gt {failures} ] && PATH=${{PATH#*:}} && exec etcd "$@"
+echo 'bind: address already in use' >&2
+exit 1
+"#
+    );
+    fs::write(&etcd, script).expect("a script");
+    fs::set_permissions(&etcd, fs::Permissions::from_mode(0o755)).expect("permissions");
+    let mut command = clean_command(PROGRAM);
+    command.args(["playground", "--from-etcd", "--members", "1", "--port", &site.port.to_string()]);
+    command.env("PATH", format!("{}:{path}", site.dir.path().display()));
+    command
+}
+
+#[test]
+fn the_playground_follows_no_etcd_but_its_own() {
+    let site = Site::new();
+    let output = with_failing_etcd(&site, 1000).stdin(Stdio::null()).output().expect("an exit");
+    let text = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(1), "{text}");
+    assert!(text.contains("etcd has not become ready: \"bind: address already in use"), "{text}");
+}
+
 #[test]
 fn no_write_is_lost_in_the_move_from_etcd() {
     if Command::new("etcd").arg("--version").output().is_err() {
         return skipped("playground --from-etcd", "etcd is not installed");
     }
-    let mut command = clean_command(PROGRAM);
-    let port = Site::new().port.to_string();
-    command.args(["playground", "--from-etcd", "--members", "1", "--port", &port]);
+    let site = Site::new();
+    let mut command = with_failing_etcd(&site, 1);
     command.stdin(Stdio::piped());
     let (mut playground, _) = Playground::start(command);
     playground.ask("write", "load on");
