@@ -146,7 +146,7 @@ pub(super) fn empty_beside_etcd(id: u64, etcd: &Report) -> String {
     )
 }
 
-/// Names a damaged member and the remedies that keep its cluster's writes.
+/// Names a damaged member and the remedies that do not end in an empty store.
 fn damaged_member(url: &str) -> String {
     format!(
         "the member at {url} has reported damaged data, which may be of this member's cluster; keep \
