@@ -17,8 +17,8 @@ use super::{
     http::Http,
     layout::Layout,
     member::Member,
-    refused,
-    relay::{Cuts, Relay, free_port},
+    port, refused,
+    relay::{Cuts, Relay},
 };
 use crate::{
     config::{MIN_MEMORY_BYTES, Memory},
@@ -98,7 +98,7 @@ impl Cluster {
         command.args(self.etcd.iter().flat_map(|etcd| ["--follow", &etcd.url]));
         // People erase a member more often here than any disk fails.
         command.args(["--auto-replace", "--auto-replace-limit=1000"]);
-        let port = free_port().map_err(refused("find a free port"))?;
+        let port = port::reserve().map_err(refused("find a free port"))?;
         command.arg(format!("--peer-host=127.0.0.1:{port}"));
         let cuts = self.cuts.clone();
         let member = self.member(id)?;

@@ -11,7 +11,7 @@ use std::{
 use metastore_client::{Access, Client, Mode};
 use tokio::time::sleep;
 
-use super::{PATIENCE, POLL, refused, relay::free_port};
+use super::{PATIENCE, POLL, port, refused};
 use crate::{
     error::Fatal,
     proto::{
@@ -25,9 +25,6 @@ const LOG: &str = "etcd.log";
 /// Words that etcd logs once it has bound its ports and has a leader.
 const READY: &str = "ready to serve client requests";
 
-/// Number of starts, each with other ports, before an etcd that keeps ending is an error.
-const MAX_STARTS: usize = 3;
-
 /// The `etcd` on the `PATH`, as a cluster of one. Dropping it kills the process.
 pub struct Etcd {
     pub url: String,
@@ -37,32 +34,28 @@ pub struct Etcd {
 impl Etcd {
     /// Starts the process, with its data and its log in a directory, and waits until it is ready.
     ///
-    /// Another process can take a free port first. Only the log shows that this etcd has it: an answer
-    /// at the URL may come from somebody else's, which the playground must not write to or fence.
+    /// Only the log shows that this etcd has its port. An answer at the URL may come from somebody
+    /// else's, which the playground must not write to or fence.
     pub async fn start(dir: &Path) -> Result<Self, Fatal> {
-        let mut log = String::new();
-        for _ in 0..MAX_STARTS {
-            let mut etcd = Self::spawn(dir)?;
-            let begun = Instant::now();
-            let mut has_ended = false;
-            while !has_ended {
-                sleep(POLL).await;
-                has_ended = etcd.child.try_wait().map_err(refused("wait for etcd"))?.is_some();
-                log = fs::read_to_string(dir.join(LOG)).map_err(refused("read etcd's log"))?;
-                if !has_ended && log.contains(READY) {
-                    return Ok(etcd);
-                }
-                if begun.elapsed() > PATIENCE {
-                    return Err(not_ready(&log));
-                }
+        let mut etcd = Self::spawn(dir)?;
+        let begun = Instant::now();
+        loop {
+            sleep(POLL).await;
+            let has_ended = etcd.child.try_wait().map_err(refused("wait for etcd"))?.is_some();
+            let bytes = fs::read(dir.join(LOG)).map_err(refused("read etcd's log"))?;
+            let log = String::from_utf8_lossy(&bytes);
+            if has_ended || begun.elapsed() > PATIENCE {
+                return Err(not_ready(&log));
+            }
+            if log.contains(READY) {
+                return Ok(etcd);
             }
         }
-        Err(not_ready(&log))
     }
 
     fn spawn(dir: &Path) -> Result<Self, Fatal> {
         let new_url = || {
-            let port = free_port().map_err(refused("find a free port"))?;
+            let port = port::reserve().map_err(refused("find a free port"))?;
             Ok::<_, Fatal>(format!("http://127.0.0.1:{port}"))
         };
         let url = new_url()?;

@@ -7,6 +7,7 @@
 //! |---|---|
 //! | `layout` | ids and ports, kept in the data directory |
 //! | `member`, `cluster` | one process; all of them |
+//! | `port` | ports that no other process is given |
 //! | `relay` | the network between the members |
 //! | `etcd` | a real etcd to move from |
 //! | `input`, `actions` | keys and lines; their effects |
@@ -28,6 +29,7 @@ mod input;
 mod layout;
 mod load;
 mod member;
+mod port;
 mod relay;
 mod screen;
 
@@ -96,13 +98,9 @@ fn run_with(
         };
         let _lock = layout::lock(dir)?;
         let mut cluster = Cluster::new(dir, Layout::open(dir, members, port)?)?;
-        if from_etcd {
-            cluster.etcd = Some(Etcd::start(dir).await?);
-        }
         let load = Load::start(cluster.http.clone());
-        load.set_etcd(cluster.etcd.as_ref().map(|etcd| etcd.url.clone()));
         tokio::select! {
-            outcome = play(&mut cluster, &load) => outcome?,
+            outcome = play(&mut cluster, &load, from_etcd) => outcome?,
             () = signals.next() => {}
         }
         let outcome = tokio::select! {
@@ -117,7 +115,12 @@ fn run_with(
 }
 
 /// Starts the cluster, and carries out commands until `quit`.
-async fn play(cluster: &mut Cluster, load: &Load) -> Result<(), Fatal> {
+async fn play(cluster: &mut Cluster, load: &Load, from_etcd: bool) -> Result<(), Fatal> {
+    if from_etcd {
+        let etcd = Etcd::start(&cluster.dir).await?;
+        load.set_etcd(Some(etcd.url.clone()));
+        cluster.etcd = Some(etcd);
+    }
     cluster.start().await?;
     let mut input = Input::open().map_err(refused("read standard input"))?;
     cluster.print_status().await;

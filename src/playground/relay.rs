@@ -76,11 +76,6 @@ impl Drop for Relay {
     }
 }
 
-/// Returns a port that is free at present.
-pub fn free_port() -> io::Result<u16> {
-    Ok(std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?.port())
-}
-
 async fn accept(listener: Arc<Mutex<Option<TcpListener>>>, number: u16, port: u16, cuts: Cuts) {
     let mut connections = JoinSet::new();
     loop {

@@ -5,6 +5,7 @@ use std::{
     io::{BufRead as _, BufReader, Write as _},
     net::{TcpListener, TcpStream},
     os::unix::fs::PermissionsExt as _,
+    path::Path,
     process::{Child, Command, Stdio},
     sync::{Mutex, mpsc},
     thread,
@@ -44,6 +45,13 @@ impl Site {
         command
     }
 
+    fn command_from_etcd(&self) -> Command {
+        let mut command = clean_command(PROGRAM);
+        command.args(["playground", "--from-etcd", "--members", "1"]);
+        command.args(["--port", &self.port.to_string()]).stdin(Stdio::piped());
+        command
+    }
+
     fn assert_refused(&self, port: u16, reason: &str) {
         let dir = self.dir.path().to_str().expect("UTF-8");
         let text = refusal(&["playground", "--data-dir", dir, "--port", &port.to_string()]);
@@ -55,13 +63,16 @@ impl Site {
     }
 
     fn pid(&self, id: u16) -> Option<Pid> {
-        let text = fs::read_to_string(self.dir.path().join(format!("store{id}.pid"))).ok()?;
-        text.trim().parse().ok().map(Pid::from_raw)
+        read_pid(&self.dir.path().join(format!("store{id}.pid")))
     }
 
     fn is_silent(&self) -> bool {
         (self.port..self.port + 8).all(|port| TcpStream::connect(("127.0.0.1", port)).is_err())
     }
+}
+
+fn read_pid(file: &Path) -> Option<Pid> {
+    fs::read_to_string(file).ok()?.trim().parse().ok().map(Pid::from_raw)
 }
 
 pub struct Playground {
@@ -71,7 +82,13 @@ pub struct Playground {
 
 impl Playground {
     /// Returns a playground that is ready, and its output so far.
-    pub fn start(mut command: Command) -> (Self, String) {
+    pub fn start(command: Command) -> (Self, String) {
+        let playground = Self::spawn(command);
+        let greeting = playground.until(|line| line.starts_with("ready"));
+        (playground, greeting)
+    }
+
+    fn spawn(mut command: Command) -> Self {
         command.stdout(Stdio::piped());
         let mut child = spawn(command).expect("the program starts");
         let output = BufReader::new(child.stdout.take().expect("a pipe"));
@@ -79,9 +96,7 @@ impl Playground {
         thread::spawn(move || {
             output.lines().map_while(Result::ok).try_for_each(|l| sender.send(l))
         });
-        let playground = Self { child, lines };
-        let greeting = playground.until(|line| line.starts_with("ready"));
-        (playground, greeting)
+        Self { child, lines }
     }
 
     fn until(&self, is_last: impl Fn(&str) -> bool) -> String {
@@ -273,22 +288,13 @@ fn keys_need_no_enter_and_the_terminal_is_restored() {
     assert_eq!(fs::read_dir(site.dir.path()).expect("a list").count(), 0, "temporary data remain");
 }
 
-/// Returns a playground's command whose `etcd` finds its port taken in its first starts.
-fn with_failing_etcd(site: &Site, failures: usize) -> Command {
+/// Returns the command of a playground whose `etcd` is a shell script.
+fn with_mock_etcd(site: &Site, script: &str) -> Command {
     let path = std::env::var("PATH").expect("a PATH");
     let etcd = site.dir.path().join("etcd");
-    let script = format!(
-        r#"#!/bin/sh
-echo >>"$0.starts"
-[ $(wc -l <"$0.starts") -gt {failures} ] && PATH=${{PATH#*:}} && exec etcd "$@"
-echo 'bind: address already in use' >&2
-exit 1
-"#
-    );
-    fs::write(&etcd, script).expect("a script");
+    fs::write(&etcd, format!("#!/bin/sh\n{script}\n")).expect("a script");
     fs::set_permissions(&etcd, fs::Permissions::from_mode(0o755)).expect("permissions");
-    let mut command = clean_command(PROGRAM);
-    command.args(["playground", "--from-etcd", "--members", "1", "--port", &site.port.to_string()]);
+    let mut command = site.command_from_etcd();
     command.env("PATH", format!("{}:{path}", site.dir.path().display()));
     command
 }
@@ -296,10 +302,22 @@ exit 1
 #[test]
 fn the_playground_follows_no_etcd_but_its_own() {
     let site = Site::new();
-    let output = with_failing_etcd(&site, 1000).stdin(Stdio::null()).output().expect("an exit");
+    let script = r"printf '\377\nbind: address already in use\n' >&2; exit 1";
+    let output = with_mock_etcd(&site, script).output().expect("an exit");
     let text = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(1), "{text}");
     assert!(text.contains("etcd has not become ready: \"bind: address already in use"), "{text}");
+}
+
+#[tokio::test]
+async fn an_interrupt_ends_a_playground_whose_etcd_hangs() {
+    let site = Site::new();
+    let command = with_mock_etcd(&site, r#"echo $$ >"$0.pid"; exec sleep 600"#);
+    let playground = Playground::spawn(command);
+    let pid_file = site.dir.path().join("etcd.pid");
+    let etcd = eventually("etcd runs", async || read_pid(&pid_file)).await;
+    assert_eq!(playground.end(Signal::SIGINT), (0, 0, Some(0)));
+    assert!(kill(etcd, None).is_err(), "etcd is left behind");
 }
 
 #[test]
@@ -308,9 +326,7 @@ fn no_write_is_lost_in_the_move_from_etcd() {
         return skipped("playground --from-etcd", "etcd is not installed");
     }
     let site = Site::new();
-    let mut command = with_failing_etcd(&site, 1);
-    command.stdin(Stdio::piped());
-    let (mut playground, _) = Playground::start(command);
+    let (mut playground, _) = Playground::start(site.command_from_etcd());
     playground.ask("write", "load on");
     playground.ask("move", "metastore has taken over");
     playground.ask("move", "error: the cluster follows no etcd");
