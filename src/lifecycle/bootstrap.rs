@@ -59,6 +59,14 @@ pub(super) struct Heard {
     pub list: Option<FoundingRecord>,
 }
 
+impl Heard {
+    /// Returns whether the founder can still agree to a record. A member of a cluster never does, so it
+    /// counts as absent: it may be wiped or replaced by the time that its URL answers again.
+    fn is_founding(&self) -> bool {
+        self.hello.cluster_id == 0
+    }
+}
+
 /// Next step of a founder.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Step {
@@ -70,7 +78,7 @@ pub(super) enum Step {
     Prepare(FoundingRecord),
     /// Draw a new incarnation, because the present one has declined the record that would follow.
     Renew,
-    /// Ask the founders of this record to decline it, then [`leave`](Founding::leave) it.
+    /// Ask the founders of this record to decline it, then [`leave`](Bootstrap::leave) it.
     Leave(FoundingRecord),
     /// Found the cluster of this record, and belong to it.
     Found(FoundingRecord),
@@ -84,6 +92,11 @@ impl Bootstrap {
     /// Returns the agreement that is on disk, or must be stored there.
     pub fn agreement(&self) -> &Agreement {
         &self.agreement
+    }
+
+    /// Returns the id of the cluster whose record this founder has prepared.
+    pub fn agreed_cluster_id(&self) -> Option<u64> {
+        self.agreement.prepared.as_ref().map(machine::cluster_id)
     }
 
     pub fn agreement_mut(&mut self) -> &mut Agreement {
@@ -144,13 +157,14 @@ impl Bootstrap {
     }
 
     fn prepare(&self) -> Step {
-        let (mut founders, mut missing) = (Vec::new(), Vec::new());
+        let mut founders = Vec::new();
+        let mut missing = Vec::new();
         let mut others = Vec::new();
         for ClusterEntry { id, url } in &self.founders {
             let incarnation = if *id == self.id {
                 self.agreement.incarnation
             } else {
-                let heard = self.heard(*id, url);
+                let heard = self.heard(*id, url).filter(|heard| heard.is_founding());
                 others.extend(heard);
                 heard.map_or(0, |heard| heard.hello.incarnation)
             };
@@ -161,12 +175,11 @@ impl Bootstrap {
         }
         let record = FoundingRecord { founders };
         let lists = others.iter().find_map(|heard| self.other_list(heard));
-        let objection = || others.iter().find_map(|heard| self.objection(&heard.hello, &record));
         if let Some(why) = lists {
             Step::Stuck(why)
         } else if !missing.is_empty() {
             Step::Wait(format!("the cluster is forming: waiting for {}", missing.join(", ")))
-        } else if let Some(why) = objection() {
+        } else if let Some(why) = others.iter().find_map(|heard| objection(heard, &record)) {
             Step::Stuck(why)
         } else if self.has_declined(&record) {
             Step::Renew
@@ -184,14 +197,13 @@ impl Bootstrap {
         for founder in record.founders.iter().filter(|founder| founder.id != self.id) {
             match self.heard(founder.id, &founder.peer_url) {
                 Some(heard) if heard.hello.prepared.as_ref() == Some(record) => {}
-                Some(heard) => {
-                    let why = self.other_list(heard);
-                    match why.or_else(|| self.objection(&heard.hello, record)) {
+                Some(heard) if heard.is_founding() => {
+                    match self.other_list(heard).or_else(|| objection(heard, record)) {
                         Some(why) => return Step::Stuck(why),
                         None => waiting.push(format!("member {} to agree", founder.id)),
                     }
                 }
-                None => waiting.push(format!("member {} at {}", founder.id, founder.peer_url)),
+                _ => waiting.push(format!("member {} at {}", founder.id, founder.peer_url)),
             }
         }
         if waiting.is_empty() {
@@ -320,28 +332,21 @@ impl Bootstrap {
 
     /// Returns how the list of another founder differs from this one's, if it does.
     fn other_list(&self, heard: &Heard) -> Option<String> {
-        // A member of a cluster no longer uses its list.
-        let theirs = heard.list.as_ref().filter(|_| heard.hello.cluster_id == 0)?;
-        lists::difference(&self.list(), heard.hello.member_id, theirs)
+        lists::difference(&self.list(), heard.hello.member_id, heard.list.as_ref()?)
     }
+}
 
-    /// Returns why a founder's report contradicts this record, if it does.
-    fn objection(&self, hello: &FoundingHello, record: &FoundingRecord) -> Option<String> {
-        let id = hello.member_id;
-        if hello.cluster_id != 0 && hello.cluster_id != machine::cluster_id(record) {
-            let listed = self.founders.iter().find(|entry| entry.id == id);
-            let url = listed.map_or("another address", |entry| &entry.url);
-            return Some(advice::founder_in_cluster(hello, url));
-        }
-        let theirs = hello.prepared.as_ref().filter(|theirs| *theirs != record)?;
-        if let Some(why) = lists::difference(record, id, theirs) {
-            return Some(why);
-        }
-        // The same founders with other data: that founder leaves its record once it hears of this
-        // one, if its version supports that.
-        Some(format!(
-            "member {id} agreed to bootstrap the cluster with data that no longer exists; if this \
-             message persists, move the data directories of all founders aside and start them again"
-        ))
+/// Returns why the record that another founder has prepared contradicts this one, if it does.
+fn objection(heard: &Heard, record: &FoundingRecord) -> Option<String> {
+    let id = heard.hello.member_id;
+    let theirs = heard.hello.prepared.as_ref().filter(|theirs| *theirs != record)?;
+    if let Some(why) = lists::difference(record, id, theirs) {
+        return Some(why);
     }
+    // The same founders with other data: that founder leaves its record once it hears of this
+    // one, if its version supports that.
+    Some(format!(
+        "member {id} agreed to bootstrap the cluster with data that no longer exists; if this \
+         message persists, move the data directories of all founders aside and start them again"
+    ))
 }

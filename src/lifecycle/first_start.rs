@@ -271,7 +271,7 @@ impl Lifecycle {
 
     /// Returns the advice beside a listed founder whose cluster is not the one that this member agreed to.
     fn founder_in_other_cluster(&self, survey: &Survey) -> Option<String> {
-        let agreed = self.bootstrap.agreement().prepared.as_ref().map(machine::cluster_id);
+        let agreed = self.bootstrap.agreed_cluster_id();
         self.options.listed.iter().find_map(|ClusterEntry { id, url }| {
             let hello = &survey.running_at(url)?.hello;
             let is_other = hello.member_id == *id && Some(hello.cluster_id) != agreed;

@@ -7,7 +7,7 @@
 use super::{Effect, Lifecycle, Lineage, Plan, Replicated, Report, Survey, advice, entries};
 use crate::{
     machine,
-    proto::{Admission, Application, FoundingRecord, Member},
+    proto::{Admission, Application, Member},
     raftlog::{FOUNDING_POSITION, TermHistory},
 };
 
@@ -83,13 +83,13 @@ impl Lifecycle {
     /// Returns whether a founder of this member's cluster has a former one. It has then lost its data,
     /// and has founded this cluster while it could not reach that one.
     pub(super) fn is_founded_by_accident(&self, own: &Report, survey: &Survey) -> bool {
-        let has_founded = |agreed: &Option<FoundingRecord>| {
-            agreed.as_ref().map(machine::cluster_id) == Some(own.hello.cluster_id)
-        };
-        let peers = survey.side_of(own).filter(|peer| has_founded(&peer.hello.prepared));
+        let cluster_id = Some(own.hello.cluster_id);
+        let has_founded =
+            |peer: &&Report| peer.hello.prepared.as_ref().map(machine::cluster_id) == cluster_id;
+        let peers = survey.side_of(own).filter(has_founded);
         let founders = peers.filter_map(|it| machine::member(it.members(), it.hello.member_id));
         let mut urls: Vec<_> = founders.flat_map(Member::peer_urls).collect();
-        if has_founded(&self.bootstrap.agreement().prepared) {
+        if self.bootstrap.agreed_cluster_id() == cluster_id {
             urls.extend(self.own_urls());
         }
         self.former_cluster(&urls, own, survey).is_some()
@@ -153,10 +153,7 @@ impl Lifecycle {
                 founders.cluster_id == peer.hello.cluster_id
                     && peer.lineage.fits(&self.own_report().lineage)
             }
-            Plan::Unanimous => {
-                let record = self.bootstrap.agreement().prepared.as_ref();
-                record.map(machine::cluster_id) == Some(peer.hello.cluster_id)
-            }
+            Plan::Unanimous => self.bootstrap.agreed_cluster_id() == Some(peer.hello.cluster_id),
         };
         is_listed && fits_plan && !self.is_known_otherwise(peer, survey)
     }

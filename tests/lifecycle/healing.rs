@@ -179,18 +179,21 @@ fn unanimous_founders_name_a_damaged_member_and_agree_to_no_record_with_it() {
 
 #[test]
 fn a_newcomer_with_the_flags_of_a_founder_is_told_to_join_although_a_member_is_down_or_damaged() {
-    for loss in [Action::Stop, Action::Damage] {
+    for loss in [None, Some(Action::Stop), Some(Action::Damage)] {
         let mut world = empty((4, 3, true));
         (0..3).for_each(|at| apply(&mut world, Action::Start, at));
         world.machines[0].flags.applicant = Some(applicant(0));
-        apply(&mut world, loss, 0);
+        if let Some(loss) = loss {
+            apply(&mut world, loss, 0);
+        }
         world.machines[3].flags.plan = Plan::Unanimous;
         apply(&mut world, Action::Start, 3);
         assert!(world.serves(1) && world.serves(2));
         let warning = &world.process_mut(3).warning;
         assert!(warning.contains("add this member there"), "{loss:?}: {warning}");
 
-        (1..3).for_each(|at| apply(&mut world, Action::Stop, at));
+        let running = if loss.is_some() { 1..3 } else { 0..3 };
+        running.for_each(|at| apply(&mut world, Action::Stop, at));
         world.process_mut(3).warning.clear();
         world.survey(3);
         assert!(!world.process_mut(3).warning.contains("belongs to cluster"), "it has stopped");

@@ -94,6 +94,24 @@ fn a_late_founder_follows_one_that_already_founded() {
 }
 
 #[test]
+fn a_member_of_another_cluster_counts_as_absent_before_and_after_the_agreement() {
+    let waiting =
+        Step::Wait("the cluster is forming: waiting for member 3 at http://127.0.0.1:3".to_owned());
+    let mut all = [founding(1), founding(2), founding(3)];
+    exchange(&mut all);
+    let member = Heard { hello: FoundingHello { cluster_id: 7, ..all[2].hello() }, list: None };
+    let mut undecided = all[0].clone();
+    hear(&mut undecided, &member);
+    assert_eq!(undecided.step(), waiting);
+
+    prepare(&mut all[0]);
+    prepare(&mut all[1]);
+    exchange(&mut all);
+    hear(&mut all[0], &member);
+    assert_eq!(all[0].step(), waiting);
+}
+
+#[test]
 fn founders_of_different_lists_say_so_and_agree_to_nothing() {
     let mut one = founding(1);
     let mut other = founding_with(2, 20, list(&["http://localhost:1", "http://127.0.0.1:2"]));
