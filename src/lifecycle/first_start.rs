@@ -421,8 +421,21 @@ impl Lifecycle {
         let id = self.options.id;
         let own = mutant!(DisownBinding, self.bootstrap.agreement().incarnation, 0);
         survey.side_of(peer).any(|peer| {
-            peer.has_removed(id) || peer.incarnation_of(id).is_some_and(|bound| bound != own)
+            let is_bound_otherwise = peer.incarnation_of(id).is_some_and(|bound| bound != own);
+            peer.has_removed(id) || is_bound_otherwise || self.is_early_copy(peer)
         })
+    }
+
+    /// Returns whether this member, which has no data, must have had some in a peer's cluster. Its disk
+    /// is then a copy from its first start, which has the right incarnation and none of its promises.
+    ///
+    /// In a cluster without an origin, each voter has agreed to the founding, or has caught up as a
+    /// learner. Other clusters have voters that never ran, and those may repeat an interrupted join.
+    fn is_early_copy(&self, peer: &Report) -> bool {
+        let members = peer.members();
+        let is_voter = machine::member(members, self.options.id).is_some_and(|own| !own.learner);
+        let has_agreed = self.bootstrap.agreed_cluster_id() == Some(peer.hello.cluster_id);
+        members.origin.is_empty() && is_voter && !has_agreed
     }
 
     /// Returns whether a listed member's cluster rules this id out. Refuses the start if that

@@ -1,11 +1,17 @@
 //! Older copies that form a quorum and go on, and the members with the original log that return.
 
 use metastore::{
-    lifecycle::Event,
+    lifecycle::{Event, Plan},
     raftlog::{DurableState, PeerStates},
 };
 
-use super::{actions::Action, disk::Data, empty, grown, healing, world::World};
+use super::{
+    actions::Action,
+    disk::{Data, Disk},
+    empty, grown, healing,
+    misplaced::apply,
+    world::{World, listed},
+};
 
 /// Rolls back the machines `copies` after the last machine has led three writes, and lets them go on
 /// alone for longer than that, with a restart after each write. Returns the stopped machines. The
@@ -149,6 +155,51 @@ fn a_member_that_remembers_no_copy_keeps_its_log_all_the_same() {
         assert!(world.serves(0), "rule 2: the copies have the only quorum");
         let doubt = world.lifecycle(2).doubt();
         assert!(doubt.is_some_and(|why| why.contains("split by older copies")), "rule 3");
+    }
+}
+
+/// Lets `voter` and the second machine make a write that `lagging` misses, and stops all. The voter's
+/// disk then goes back to its first start, when it held only the incarnation.
+fn back_to_first_start(mut world: World, voter: usize, lagging: usize) -> World {
+    assert!(world.act(Action::Stop, lagging) && world.write_through(1));
+    world.stop_all();
+    // Followers send each other nothing to remember.
+    world.data_mut(lagging).peer_states = PeerStates::default();
+    let copy = &mut world.machines[voter].disk;
+    let incarnation = copy.stored.agreement.incarnation;
+    *copy = Disk::default();
+    copy.stored.agreement.incarnation = incarnation;
+    world
+}
+
+#[test]
+fn a_copy_from_before_a_voter_had_data_completes_no_quorum() {
+    let plain = grown(empty((3, 2, true)));
+    let founder = (0, 2);
+    let added = (2, 0);
+    for (voter, lagging) in [founder, added] {
+        for plan in [Plan::Join, Plan::Unanimous] {
+            for world in [plain.clone(), plain.clone().with_healing()] {
+                println!("voter {voter}, {plan:?}, healing: {}", world.heals());
+                let mut world = back_to_first_start(world, voter, lagging);
+                let newest = world.data_mut(1).clone();
+                world.machines[voter].flags.plan = plan.clone();
+                world.machines[voter].flags.listed = listed(&newest.members());
+                apply(&mut world, Action::Start, lagging);
+                apply(&mut world, Action::Start, voter);
+                assert!(
+                    world.data(voter).is_none(),
+                    "it votes without the write that it has stored"
+                );
+                let warning = &world.process_mut(voter).warning;
+                assert!(warning.contains("quorum"), "rule 3: {warning}");
+
+                apply(&mut world, Action::Start, 1);
+                assert!(world.serves(lagging), "rule 2");
+                assert_keeps(&mut world, lagging, &newest);
+                assert_eq!(world.serves(voter), world.heals());
+            }
+        }
     }
 }
 
