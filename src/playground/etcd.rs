@@ -9,6 +9,7 @@ use std::{
 };
 
 use metastore_client::{Access, Client, Mode};
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process_group, waitid};
 use tokio::time::sleep;
 
 use super::{PATIENCE, POLL, port, refused};
@@ -25,10 +26,11 @@ const LOG: &str = "etcd.log";
 /// Words that etcd logs once it has bound its ports and has a leader.
 const READY: &str = "ready to serve client requests";
 
-/// The `etcd` on the `PATH`, as a cluster of one. Dropping it kills the process.
+/// The `etcd` on the `PATH`, as a cluster of one. Dropping it kills its processes.
 pub struct Etcd {
     pub url: String,
-    child: Child,
+    /// Leader of a process group. Only `kill` waits for it, so no other group can get its id before.
+    child: Option<Child>,
 }
 
 impl Etcd {
@@ -37,11 +39,11 @@ impl Etcd {
     /// Only the log shows that this etcd has its port. An answer at the URL may come from somebody
     /// else's, which the playground must not write to or fence.
     pub async fn start(dir: &Path) -> Result<Self, Fatal> {
-        let mut etcd = Self::spawn(dir)?;
+        let etcd = Self::spawn(dir)?;
         let begun = Instant::now();
         loop {
             sleep(POLL).await;
-            let has_ended = etcd.child.try_wait().map_err(refused("wait for etcd"))?.is_some();
+            let has_ended = etcd.has_ended()?;
             let bytes = fs::read(dir.join(LOG)).map_err(refused("read etcd's log"))?;
             let log = String::from_utf8_lossy(&bytes);
             if has_ended || begun.elapsed() > PATIENCE {
@@ -61,6 +63,7 @@ impl Etcd {
         let url = new_url()?;
         let peer_url = new_url()?;
         let log = File::create(dir.join(LOG)).map_err(refused("write etcd's log"))?;
+        let output = log.try_clone().map_err(refused("write etcd's log"))?;
         let mut command = Command::new("etcd");
         command.arg("--data-dir").arg(dir.join("etcd"));
         command.args(["--listen-client-urls", &url, "--advertise-client-urls", &url]);
@@ -72,7 +75,7 @@ impl Etcd {
                 command.env_remove(name);
             }
         }
-        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).process_group(0);
+        command.stdin(Stdio::null()).stdout(output).stderr(log).process_group(0);
         #[cfg(target_os = "linux")]
         super::member::end_with_this_thread(&mut command);
         let child = command.spawn().map_err(|cause| {
@@ -81,7 +84,14 @@ impl Etcd {
                 "install it, or leave out --from-etcd",
             )
         })?;
-        Ok(Self { url, child })
+        Ok(Self { url, child: Some(child) })
+    }
+
+    fn has_ended(&self) -> Result<bool, Fatal> {
+        let Some(child) = &self.child else { return Ok(true) };
+        let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
+        let status = waitid(WaitId::Pid(Pid::from_child(child)), options);
+        Ok(status.map_err(refused("wait for etcd"))?.is_some())
     }
 
     /// Promotes the standby with these members, and stops this etcd when its turn has come.
@@ -119,8 +129,13 @@ impl Etcd {
         Err(Fatal::new("the move has not ended", "`metastore follow status` shows why"))
     }
 
+    /// Kills the whole process group, because the `etcd` on the `PATH` may be a script around the real one.
     fn kill(&mut self) {
-        let _has_ended = self.child.kill().and_then(|()| self.child.wait());
+        if let Some(mut child) = self.child.take()
+            && kill_process_group(Pid::from_child(&child), Signal::KILL).is_ok()
+        {
+            let _has_ended = child.wait();
+        }
     }
 }
 
@@ -133,7 +148,10 @@ impl Drop for Etcd {
 /// Quotes the last line of etcd's log, which is deleted with the playground's directory.
 fn not_ready(log: &str) -> Fatal {
     Fatal::new(
-        format!("etcd has not become ready: {:?}", log.lines().last().unwrap_or_default()),
+        format!(
+            "etcd has not become ready: {:?}",
+            log.trim_end().lines().last().unwrap_or_default()
+        ),
         "check the `etcd` on the PATH, or leave out --from-etcd",
     )
 }

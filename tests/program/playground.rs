@@ -5,7 +5,6 @@ use std::{
     io::{BufRead as _, BufReader, Write as _},
     net::{TcpListener, TcpStream},
     os::unix::fs::PermissionsExt as _,
-    path::Path,
     process::{Child, Command, Stdio},
     sync::{Mutex, mpsc},
     thread,
@@ -63,16 +62,13 @@ impl Site {
     }
 
     fn pid(&self, id: u16) -> Option<Pid> {
-        read_pid(&self.dir.path().join(format!("store{id}.pid")))
+        let text = fs::read_to_string(self.dir.path().join(format!("store{id}.pid"))).ok()?;
+        text.trim().parse().ok().map(Pid::from_raw)
     }
 
     fn is_silent(&self) -> bool {
         (self.port..self.port + 8).all(|port| TcpStream::connect(("127.0.0.1", port)).is_err())
     }
-}
-
-fn read_pid(file: &Path) -> Option<Pid> {
-    fs::read_to_string(file).ok()?.trim().parse().ok().map(Pid::from_raw)
 }
 
 pub struct Playground {
@@ -302,7 +298,7 @@ fn with_mock_etcd(site: &Site, script: &str) -> Command {
 #[test]
 fn the_playground_follows_no_etcd_but_its_own() {
     let site = Site::new();
-    let script = r"printf '\377\nbind: address already in use\n' >&2; exit 1";
+    let script = r"printf '\377\nbind: address already in use\n\n'; exit 1";
     let output = with_mock_etcd(&site, script).output().expect("an exit");
     let text = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(1), "{text}");
@@ -310,14 +306,20 @@ fn the_playground_follows_no_etcd_but_its_own() {
 }
 
 #[tokio::test]
-async fn an_interrupt_ends_a_playground_whose_etcd_hangs() {
+async fn an_interrupt_ends_the_playground_and_an_etcd_that_hangs_behind_a_wrapper() {
     let site = Site::new();
-    let command = with_mock_etcd(&site, r#"echo $$ >"$0.pid"; exec sleep 600"#);
-    let playground = Playground::spawn(command);
-    let pid_file = site.dir.path().join("etcd.pid");
-    let etcd = eventually("etcd runs", async || read_pid(&pid_file)).await;
+    // The wrapper's child is a founder that waits for good. Its ports show whether it runs.
+    let port = site.port + 2;
+    let peer_port = port + 1;
+    let absent_port = port + 3;
+    let script = format!(
+        "'{PROGRAM}' --data-dir \"$0.data\" --port {port} \
+         --cluster http://127.0.0.1:{peer_port},http://127.0.0.1:{absent_port}; exit"
+    );
+    let playground = Playground::spawn(with_mock_etcd(&site, &script));
+    eventually("the child listens", async || (!site.is_silent()).then_some(())).await;
     assert_eq!(playground.end(Signal::SIGINT), (0, 0, Some(0)));
-    assert!(kill(etcd, None).is_err(), "etcd is left behind");
+    eventually("the child has ended", async || site.is_silent().then_some(())).await;
 }
 
 #[test]
