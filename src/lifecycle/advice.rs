@@ -240,7 +240,7 @@ pub(super) fn older_copy(id: u64, peer: u64, copied: &DurableState, known: &Dura
     Fatal::new(
         format!(
             "the data directory of member {} is an older copy: it went back to {copied}, but \
-             member {} knows that it held {known}",
+             member {} knows that it had {known}",
             id_text(id),
             id_text(peer)
         ),

@@ -55,14 +55,15 @@ impl DurableState {
 impl fmt::Display for DurableState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { term, vote, last } = self;
+        match vote {
+            0 => write!(f, "term {term} with no vote")?,
+            vote => write!(f, "term {term} with a vote for member {}", id_text(*vote))?,
+        }
         // A vote or a request for one shows no entry, and entry 0 would read like an empty log.
         if last.index > 0 {
-            write!(f, "entry {} of term {} and ", last.index, last.term)?;
+            write!(f, " and entry {} of term {}", last.index, last.term)?;
         }
-        match vote {
-            0 => write!(f, "no vote in term {term}"),
-            vote => write!(f, "a vote for member {} in term {term}", id_text(*vote)),
-        }
+        Ok(())
     }
 }
 
@@ -126,16 +127,14 @@ mod tests {
     #[test]
     fn a_vote_names_its_member_as_other_messages_do() {
         let text = |vote| durable_state(7, vote, 41, 6).to_string();
-        assert_eq!(text(12), "entry 41 of term 6 and a vote for member 12 in term 7");
-        assert!(
-            text(0x8e9e_05c5_2164_694d).ends_with("a vote for member 8e9e05c52164694d in term 7")
-        );
+        assert_eq!(text(12), "term 7 with a vote for member 12 and entry 41 of term 6");
+        assert!(text(0x8e9e_05c5_2164_694d).contains("a vote for member 8e9e05c52164694d "));
     }
 
     #[test]
     fn an_unknown_entry_is_not_named() {
-        assert_eq!(durable_state(4, 2, 0, 0).to_string(), "a vote for member 2 in term 4");
-        assert_eq!(DurableState::default().to_string(), "no vote in term 0");
+        assert_eq!(durable_state(4, 2, 0, 0).to_string(), "term 4 with a vote for member 2");
+        assert_eq!(DurableState::default().to_string(), "term 0 with no vote");
     }
 
     #[test]
