@@ -427,7 +427,7 @@ impl Lifecycle {
     }
 
     /// Returns whether this member, which has no data, must have had some in a peer's cluster. Its disk
-    /// is then a copy from its first start, which has the right incarnation and none of its promises.
+    /// is then a copy from before it agreed or joined, with the right incarnation and none of its promises.
     ///
     /// In a cluster without an origin, each voter has agreed to the founding, or has caught up as a
     /// learner. Other clusters have voters that never ran, and those may repeat an interrupted join.
