@@ -297,12 +297,15 @@ fn with_mock_etcd(site: &Site, script: &str) -> Command {
 
 #[test]
 fn the_playground_follows_no_etcd_but_its_own() {
-    let site = Site::new();
-    let script = r"printf '\377\nbind: address already in use\n\n'; exit 1";
-    let output = with_mock_etcd(&site, script).output().expect("an exit");
-    let text = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.status.code(), Some(1), "{text}");
-    assert!(text.contains("etcd has not become ready: \"bind: address already in use"), "{text}");
+    for stream in [1, 2] {
+        let site = Site::new();
+        let script = format!(r"printf '\377\nbind: address already in use\n\n' >&{stream}; exit 1");
+        let output = with_mock_etcd(&site, &script).output().expect("an exit");
+        let text = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(1), "{text}");
+        let cause = "etcd has not become ready: \"bind: address already in use";
+        assert!(text.contains(cause), "stream {stream}: {text}");
+    }
 }
 
 #[tokio::test]
