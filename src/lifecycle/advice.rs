@@ -446,6 +446,15 @@ pub(super) fn majority_lost() -> String {
     )
 }
 
+pub(super) fn no_vote_without_state() -> String {
+    format!(
+        "this member has no vote until a leader has sent it the data, and it reaches no quorum of the \
+         others: check the network, and start the members that are down; if the cluster stays without a \
+         leader, stop all members, recover from the one with the newest data ({RECOVER}), and add this \
+         member again, with another directory"
+    )
+}
+
 pub(super) fn two_clusters(one: &Report, other: &Report) -> String {
     format!(
         "{} and {} belong to different clusters; stop the wrong one, or take it off this member's list",

@@ -430,7 +430,8 @@ impl Lifecycle {
     /// is then a copy from before it agreed or joined, with the right incarnation and none of its promises.
     ///
     /// In a cluster without an origin, each voter has agreed to the founding, or has caught up as a
-    /// learner. Other clusters have voters that never ran, and those may repeat an interrupted join.
+    /// learner. Other clusters have voters that never ran, and those may repeat an interrupted join. A
+    /// copy joins there too, but gives no vote before its first snapshot (`Replica::may_vote`).
     fn is_early_copy(&self, peer: &Report) -> bool {
         let members = peer.members();
         let is_voter = machine::member(members, self.options.id).is_some_and(|own| !own.learner);

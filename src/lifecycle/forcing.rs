@@ -56,7 +56,7 @@ impl Lifecycle {
         // The original of a copied disk has this id too, but takes part.
         let is_self = |report: &Report| report.hello.member_id == id && report.has_withdrawn();
         let peers = survey.running(Some(cluster_id)).filter(|report| !is_self(report));
-        let mut working = peers.clone().filter(|peer| survey.has_quorum(peer, None));
+        let mut working = peers.clone().filter(|peer| survey.expects_quorum(peer));
         let is_own_side = |peer: &&Report| {
             (peer.fits(&own) && !peer.has_removed(id)) || mutant!(RefuseForceBesideRival)
         };

@@ -134,14 +134,14 @@ impl Lifecycle {
     }
 
     /// Returns whether this member knows whom its side outranks. A joiner learns that from its first
-    /// copy, which a doubt would stop. Until then it is a learner, so its doubt would stop no quorum.
+    /// snapshot, which a doubt would stop. Until then it has no vote, so its doubt would stop no quorum.
     pub(super) fn can_rank_rivals(&self) -> bool {
         !self.members().is_empty()
     }
 
     /// Doubts while a rival has a quorum, unless this side outranks it. Also doubts while another
     /// working cluster lists this member, because its clients would read the wrong data here, and while
-    /// a rival sends notices.
+    /// a rival sends notices. Otherwise warns of what may keep this side from a quorum.
     fn review_rivals(&mut self, own: &Report, survey: &Survey, effects: &mut Vec<Effect>) {
         let mut rivals = survey.running(self.cluster_id()).filter(|peer| peer.is_rival_of(own));
         let has_quorum = survey.has_quorum(own, Some(own)) || mutant!(ServeBesideRival);
@@ -171,6 +171,8 @@ impl Lifecycle {
             }
         } else if let Some(rival) = rivals.find(|rival| !rival.has_withdrawn()) {
             effects.push(Effect::Warn(advice::harmless_rival(rival, own)));
+        } else if !has_quorum && !own.has_state() {
+            effects.push(Effect::Warn(advice::no_vote_without_state()));
         }
     }
 }

@@ -68,6 +68,12 @@ impl Report {
         self.hello.incarnation == 0
     }
 
+    /// Returns whether the member has a state. One that joins has none until its first snapshot, and
+    /// gives no vote until then.
+    pub(super) fn has_state(&self) -> bool {
+        self.hello.applied_index > 0 || self.is_etcd()
+    }
+
     /// Returns whether the member belongs to no cluster, or has withdrawn from it.
     pub(super) fn has_no_part(&self) -> bool {
         self.hello.cluster_id == 0 || self.has_withdrawn()
@@ -214,14 +220,30 @@ impl Survey {
     /// Returns whether a majority of the voters on a member's side has answered, or is `asker`.
     ///
     /// Members that doubt because of a rival count too. Otherwise two sides that have stopped for
-    /// each other would both go on again.
+    /// each other would both go on again. Members without a state have no vote, and do not count.
     pub(super) fn has_quorum(&self, member: &Report, asker: Option<&Report>) -> bool {
+        self.has_majority(member, asker, Report::has_state)
+    }
+
+    /// Returns whether a member's side has a quorum, or a leader that gains one by sending its voters
+    /// their first snapshot.
+    pub(super) fn expects_quorum(&self, member: &Report) -> bool {
+        let has_leader = self.leaders_of(member).next().is_some();
+        self.has_majority(member, None, |report| has_leader || report.has_state())
+    }
+
+    fn has_majority(
+        &self,
+        member: &Report,
+        asker: Option<&Report>,
+        counts: impl Fn(&Report) -> bool,
+    ) -> bool {
         let side = self.side_of(member).chain(asker);
         let Some(newest) = side.clone().max_by_key(|report| report.hello.applied_index) else {
             return false;
         };
         let voters = machine::conf_state(newest.members()).voters;
-        let present = side.filter(|report| !report.has_withdrawn());
+        let present = side.filter(|report| counts(report) && !report.has_withdrawn());
         let has_answered = |id: &&u64| present.clone().any(|it| it.hello.member_id == **id);
         voters.iter().filter(has_answered).count() > voters.len() / 2
     }

@@ -201,13 +201,18 @@ impl World {
     fn put_back(&mut self, at: usize) -> bool {
         let machine = &mut self.machines[at];
         let Some((flags, mut disk)) = machine.copy.clone() else { return false };
-        let Some(copied) = &mut disk.data else { return false };
-        let is_whole =
-            |data: &Data| data.identity == copied.identity && data.is_prefix_of(&copied.log);
-        if machine.disk.data.as_ref().is_some_and(is_whole) {
+        if let Some(copied) = &mut disk.data {
+            let is_whole =
+                |data: &Data| data.identity == copied.identity && data.is_prefix_of(&copied.log);
+            if machine.disk.data.as_ref().is_some_and(is_whole) {
+                return false;
+            }
+            copied.is_older_copy = true;
+        } else if disk.damaged.is_some() {
             return false;
+        } else {
+            disk.copied_incarnation = Some(disk.stored.agreement.incarnation);
         }
-        copied.is_older_copy = true;
         machine.flags = flags;
         machine.disk = disk;
         true

@@ -175,7 +175,10 @@ impl World {
             }
             Effect::Join(own) => {
                 let identity = (own.cluster_id, own.member_id, own.incarnation);
-                assert!(!self.identities.contains(&identity), "rule 6: {at} has lost its votes");
+                // An older copy may join again, because it gives no vote until it has caught up.
+                let is_copy = self.machines[at].disk.copied_incarnation == Some(own.incarnation);
+                let is_new = !self.identities.contains(&identity);
+                assert!(is_new || is_copy, "rule 6: {at} has lost its votes");
             }
             _ => {}
         }

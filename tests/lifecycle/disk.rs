@@ -141,4 +141,6 @@ pub struct Disk {
     /// Data that are set aside, by their names.
     pub copies: BTreeMap<String, SetAside>,
     pub assigned_id: Option<u64>,
+    /// Incarnation that this disk had when it was put back without data.
+    pub copied_incarnation: Option<u64>,
 }

@@ -114,6 +114,17 @@ fn a_second_founding_is_known_for_one_although_the_first_has_bound_no_founder() 
     assert!(world.serves(1) && !world.serves(0));
 }
 
+#[test]
+fn a_force_is_refused_beside_a_leader_that_sends_a_late_founder_its_first_snapshot() {
+    let mut world = empty((3, 3, false));
+    (0..2).for_each(|at| apply(&mut world, Action::Start, at));
+    assert!(world.act(Action::SwitchPlan, 2));
+    assert!(world.takes_part(2) && !world.has_state(2));
+
+    assert!(world.act(Action::Force, 1));
+    assert!(world.machines[1].process.is_none(), "it supersedes a cluster that is about to serve");
+}
+
 /// Returns a stopped cluster whose first machine is restored and runs, beside the second, which has
 /// never run and waits. The first machine has a copy of its former disk.
 fn late_founder_beside_restore(machines: usize, heals: bool) -> World {

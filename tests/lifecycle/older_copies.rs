@@ -204,6 +204,36 @@ fn a_copy_from_before_a_voter_had_data_completes_no_quorum() {
 }
 
 #[test]
+fn a_copy_from_the_time_of_a_join_completes_no_quorum() {
+    let worlds = [empty((3, 2, true)), empty((3, 2, false))].map(grown);
+    let healing = worlds.clone().map(World::with_healing);
+    for (number, world) in worlds.into_iter().chain(healing).enumerate() {
+        for has_identity in [false, true] {
+            println!("world {number}, copied after storing its identity: {has_identity}");
+            let mut world = world.clone();
+            let identity = world.data_mut(2).identity;
+            let mut world = back_to_first_start(world, 2, 0);
+            let newest = world.data_mut(1).clone();
+            let copy = &mut world.machines[2].disk;
+            copy.copied_incarnation = Some(identity.incarnation);
+            copy.data =
+                has_identity.then(|| Data { is_older_copy: true, ..Data::new(identity, None) });
+            apply(&mut world, Action::Start, 0);
+            apply(&mut world, Action::Start, 2);
+            assert!(!world.serves(0), "it serves without an acknowledged write");
+            let warning = &world.process_mut(2).warning;
+            assert!(warning.contains("quorum"), "rule 3: {warning}");
+
+            apply(&mut world, Action::Start, 1);
+            world.settle();
+            assert!(world.serves(0), "rule 2");
+            assert_keeps(&mut world, 0, &newest);
+            assert_eq!(world.serves(2), world.heals());
+        }
+    }
+}
+
+#[test]
 fn a_copy_that_has_caught_up_without_a_loss_is_no_rival() {
     let mut world = grown(empty((3, 3, false)));
     (0..3).for_each(|_| assert!(world.write_through(2)));

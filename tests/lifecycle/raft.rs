@@ -100,14 +100,18 @@ impl World {
         let mut alarms = Alarms::clone(&data.alarms());
         let voters = machine::conf_state(&members).voters;
         let followers = self.followers(leader, &members);
-        let votes = 1 + followers.iter().filter(|(_, member)| !member.learner).count();
+        // The scripts of the replica show that a member gives no vote before its first snapshot.
+        let has_vote = |(at, member): &&(usize, Member)| !member.learner && self.has_state(*at);
+        let votes = 1 + followers.iter().filter(has_vote).count();
         if !voters.contains(&own) || votes <= voters.len() / 2 || !self.takes_part(leader) {
             return false;
         }
         let group: Vec<usize> = followers.iter().map(|(at, _)| *at).chain([leader]).collect();
         let mut log = self.data_mut(leader).log.clone();
         for at in &group {
-            self.has_copy_gone_on |= std::mem::take(&mut self.data_mut(*at).is_older_copy);
+            let is_older_copy = std::mem::take(&mut self.data_mut(*at).is_older_copy);
+            // A copy without a state has not voted, so it excuses no loss.
+            self.has_copy_gone_on |= is_older_copy && self.has_state(*at);
             let data = self.data_mut(*at);
             assert!(data.is_prefix_of(&log), "rule 1: {leader} overwrites the log of {at}");
             // A founder binds its incarnation only after the first write.

@@ -166,7 +166,7 @@ impl World {
             let data = self.data(peer).filter(|data| data.identity.member_id == **id);
             let is_ally =
                 |data: &Data| Self::are_allies(own, data) && data.log.len() <= own.log.len();
-            counts(peer) && data.is_some_and(is_ally)
+            counts(peer) && self.has_state(peer) && data.is_some_and(is_ally)
         };
         let voters = machine::conf_state(&members).voters;
         voters.iter().filter(is_present).count() > voters.len() / 2

@@ -14,7 +14,7 @@ use metastore::{
         Survey, Unanswered, forced_members,
     },
     machine,
-    proto::{Alarms, Member, Members},
+    proto::{Alarms, Identity, Member, Members},
     raftlog::Agreement,
 };
 
@@ -205,6 +205,11 @@ impl World {
 
     pub fn data(&self, at: usize) -> Option<&Data> {
         self.machines[at].disk.data.as_ref()
+    }
+
+    /// Returns whether a machine has founded its cluster, or has received its first snapshot.
+    pub fn has_state(&self, at: usize) -> bool {
+        self.data(at).is_some_and(|data| !data.log.is_empty())
     }
 
     pub fn data_mut(&mut self, at: usize) -> &mut Data {
@@ -434,7 +439,12 @@ impl World {
         if let Effect::FoundByMajority(identity, _) = &effect {
             self.note_founder(identity);
         }
-        let Disk { stored, data, damaged, copies, assigned_id } = &mut self.machines[at].disk;
+        let Disk { stored, data, damaged, copies, assigned_id, copied_incarnation } =
+            &mut self.machines[at].disk;
+        let first_data = |identity: Identity, founders| Data {
+            is_older_copy: *copied_incarnation == Some(identity.incarnation),
+            ..Data::new(identity, founders)
+        };
         match effect {
             Effect::StoreAgreement(agreement) => stored.agreement = agreement,
             Effect::StoreLineage(lineage) => stored.lineage = lineage,
@@ -445,10 +455,10 @@ impl World {
             }
             Effect::Unmark(mark) => assert!(stored.marks.remove(&mark), "{mark:?} is not set"),
             Effect::FoundUnanimously(identity, record) => {
-                *data = Some(Data::new(identity, Some(machine::founding_members(&record))));
+                *data = Some(first_data(identity, Some(machine::founding_members(&record))));
             }
             Effect::FoundByMajority(identity, founders) => {
-                *data = Some(Data::new(identity, Some(founders)));
+                *data = Some(first_data(identity, Some(founders)));
             }
             Effect::DeleteCopy(copy) => drop(copies.remove(&copy.name)),
             Effect::SetAside(lineage) => {
@@ -461,7 +471,7 @@ impl World {
                 *stored = Stored { contacts: stored.contacts.clone(), ..Stored::default() };
             }
             Effect::AssignId(id) => *assigned_id = Some(id),
-            Effect::Join(identity) => *data = Some(Data::new(identity, None)),
+            Effect::Join(identity) => *data = Some(first_data(identity, None)),
             Effect::Force(identity, forks) => {
                 let data = data.as_mut().expect("only data can be forced");
                 data.identity = identity;

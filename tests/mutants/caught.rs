@@ -233,6 +233,7 @@ impl Check {
             // The simulator puts back no quorum of older copies, because that loses writes.
             Mutant::IgnoreLeaderNonce
             | Mutant::FollowIncompleteLeader
+            | Mutant::VoteWithoutState
             | Mutant::ForgetTermHistory => Self::Branches,
             _ if NEED_EXACT_MOMENT.contains(&mutant) => Self::ReplicaScripts,
             Mutant::ServeBesideRival

@@ -130,6 +130,8 @@ mutants! {
     AcceptWrongIncarnation,
     /// A member that returns with an older copy of its data is accepted.
     AcceptOlderCopies,
+    /// A member votes before it has its first snapshot.
+    VoteWithoutState,
     /// The known durable state of the peers is stored only together with other writes.
     ForgetWhatWasHeard,
 

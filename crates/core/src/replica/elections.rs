@@ -1,4 +1,4 @@
-//! Decides when this member campaigns in an election.
+//! Decides when this member campaigns or votes in an election.
 
 use raft::{
     StateRole,
@@ -247,6 +247,15 @@ impl<E: Engine> Replica<E> {
     fn last_position(&self) -> LogPosition {
         let log = &self.node.raft.raft_log;
         LogPosition { index: log.last_index(), term: log.last_term() }
+    }
+
+    /// Returns whether this member has received its first snapshot, and so may vote.
+    ///
+    /// Raft lets an empty log vote for every candidate. But the disk may be a copy from the time of the
+    /// join, and the member may have confirmed entries since that the candidate lacks. A member that
+    /// really joins finds a quorum without it, because that has committed its binding.
+    pub(super) fn may_vote(&self) -> bool {
+        self.node.raft.raft_log.last_index() > 0 || mutant!(VoteWithoutState)
     }
 
     /// Returns whether this member may start an election now, and raft can without a panic.

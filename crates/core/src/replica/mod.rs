@@ -390,6 +390,7 @@ impl<E: Engine> Replica<E> {
             // Raft would forward the request under its sender's name. The sender asks again as soon
             // as it knows the new leader.
             MessageType::MsgReadIndex => !self.leads(),
+            MessageType::MsgRequestPreVote | MessageType::MsgRequestVote => !self.may_vote(),
             _ => false,
         };
         if ignored {

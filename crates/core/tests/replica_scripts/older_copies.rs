@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use metastore_core::{
-    proto::{Put, command::Op},
+    proto::{AddMember, BindIncarnation, Put, RemoveMember, command::Op},
     replica::{Event, Status},
 };
 use rand::{RngExt as _, SeedableRng as _};
@@ -15,7 +15,7 @@ use rand_chacha::ChaCha8Rng;
 
 use super::{
     Answer,
-    cluster::{Cluster, Disk, Which},
+    cluster::{Cluster, Disk, Which, incarnation},
 };
 
 const SEEDS: u64 = 60;
@@ -116,6 +116,15 @@ impl Run {
         self.check()
     }
 
+    /// Lets these nodes run by themselves, for long enough to elect a leader.
+    fn run_alone(&mut self, group: &[u64]) -> Answer {
+        for _ in 0..TICKS {
+            group.iter().try_for_each(|id| self.cluster.handle(*id, Event::Tick))?;
+            self.cluster.stabilize(group)?;
+        }
+        Ok(())
+    }
+
     /// Lets each node read before it can notice that its leader has changed.
     fn read(&mut self, group: &[u64]) -> Answer {
         for id in group {
@@ -212,5 +221,35 @@ fn a_node_helps_no_leader_that_lacks_its_entries_to_a_first_commit() -> Answer {
     run.cluster.stabilize(&[1, 3])?;
     assert_eq!(run.status(1).commit_index, copied_commit);
     assert!(run.status(3).hears_rival);
+    Ok(())
+}
+
+#[test]
+fn a_copy_from_before_the_first_snapshot_elects_nobody() -> Answer {
+    let mut run = Run::new(0)?;
+    run.cluster.campaign(1)?;
+    run.cluster.stabilize(&[])?;
+    run.cluster.join(4)?;
+    let copy = run.cluster.copy_disk(4)?;
+    let peer_url = "n4".to_owned();
+    let add = AddMember { id: 4, peer_url, promote_when_caught_up: true, ..AddMember::default() };
+    let bind = BindIncarnation { id: 4, incarnation: incarnation(4) };
+    let remove = RemoveMember { id: 3 };
+    for change in [Op::AddMember(add), Op::BindIncarnation(bind), Op::RemoveMember(remove)] {
+        run.cluster.propose(1, "m", [change])?;
+        run.run_alone(&[1, 2, 4])?;
+    }
+
+    // Node 2 misses a write, which only node 1 has once the copy is back.
+    run.writes = 1;
+    run.cluster.propose(1, "w", [Op::Put(Put { key: "1".into(), ..Put::default() })])?;
+    run.cluster.stabilize(&[1, 4])?;
+    assert_eq!(run.branch(1)?, [1]);
+    run.cluster.start_on(4, &copy, 7)?;
+    run.run_alone(&[2, 4])?;
+    assert_eq!(run.status(2).role.leader_id, 0, "node 2 leads without an acknowledged write");
+
+    run.run_alone(&[1, 2])?;
+    assert_eq!(run.branch(2)?, [1]);
     Ok(())
 }
