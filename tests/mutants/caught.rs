@@ -79,6 +79,7 @@ const NEED_EXACT_MOMENT: &[Mutant] = &[
     Mutant::TellOfOwnRemoval,
     Mutant::PromoteTooEarly,
     Mutant::ChangeWithoutQuorum,
+    Mutant::CountJoiningVoter,
     Mutant::TwoChangesAtOnce,
     Mutant::CampaignWhileRestoring,
     Mutant::BelieveMalformed,

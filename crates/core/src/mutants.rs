@@ -132,6 +132,8 @@ mutants! {
     AcceptOlderCopies,
     /// A member votes before it has its first snapshot.
     VoteWithoutState,
+    /// A change of the members relies on a voter that has no state yet.
+    CountJoiningVoter,
     /// The known durable state of the peers is stored only together with other writes.
     ForgetWhatWasHeard,
 

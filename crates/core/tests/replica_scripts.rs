@@ -76,6 +76,7 @@ scripts! {
     failover_of_five
     false_alarm
     forwarding
+    joining_voter
     learner
     long_apply
     malformed

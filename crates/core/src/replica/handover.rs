@@ -22,6 +22,8 @@ struct Transfer {
     target: u64,
     /// Tick at which the transfer counts as failed.
     deadline: u64,
+    /// Whether raft was told to transfer. It takes no proposals from then on.
+    has_begun: bool,
 }
 
 /// Pending transfer requests, and the members that this leader has asked to take over.
@@ -227,22 +229,42 @@ impl<E: Engine> Replica<E> {
                 Some(_) if self.is_marked_corrupt(target) => Answer::Rejected(Rejected::Conflict(
                     format!("the CORRUPT alarm names member {target}; choose another"),
                 )),
-                Some(_) if !self.recently_active(target) => Answer::Rejected(Rejected::Conflict(
-                    format!("member {target} does not answer; start it first"),
-                )),
                 Some(_) => {
-                    self.node.transfer_leader(target);
                     let deadline = self.now + 2 * self.options.election_ticks as u64;
-                    self.handover.transfers.push(Transfer { id, target, deadline });
-                    return;
+                    let transfer = Transfer { id, target, deadline, has_begun: false };
+                    return self.handover.transfers.push(transfer);
                 }
             }
         };
         effects.push(Effect::Answer(id, refusal));
     }
 
+    /// Returns whether a member has answered since raft's last check of the quorum. After each check and
+    /// each election that is false for a round trip, so it suits only decisions that every tick repeats.
     pub(super) fn recently_active(&self, id: u64) -> bool {
         self.node.raft.prs().get(id).is_some_and(|progress| progress.recent_active)
+    }
+
+    /// Begins each transfer whose target has answered in this term, and refuses those whose target is down.
+    /// The others wait, so that a new leader holds back no write for a dead member.
+    pub(super) fn begin_transfers(&mut self, effects: &mut Vec<Effect>) {
+        let mut transfers = std::mem::take(&mut self.handover.transfers);
+        transfers.retain_mut(|transfer| {
+            if transfer.has_begun || !self.leads() {
+                return true;
+            }
+            if let Some(why) = self.why_down(transfer.target) {
+                let refusal = Answer::Rejected(Rejected::Conflict(why));
+                effects.push(Effect::Answer(transfer.id, refusal));
+                return false;
+            }
+            if self.has_just_answered(transfer.target) {
+                self.node.transfer_leader(transfer.target);
+                transfer.has_begun = true;
+            }
+            true
+        });
+        self.handover.transfers = transfers;
     }
 
     /// Answers the transfer requests that have succeeded or failed by now.

@@ -344,6 +344,7 @@ impl<E: Engine> Replica<E> {
         self.propose_queued(effects);
         self.propose_conf_changes(effects);
         self.begin_reads(effects);
+        self.begin_transfers(effects);
         self.pump(effects)?;
         if self.tell_askers() {
             self.pump(effects)?;

@@ -31,11 +31,13 @@ pub(super) struct Answers {
     /// Term of the answers, and the tick from which on they are counted.
     term: u64,
     since: u64,
-    /// The tick of each member's last answer.
+    /// The tick of each member's last answer that has shown a state.
     last: BTreeMap<u64, u64>,
+    /// The tick of each member's last answer before that.
+    last_without_state: BTreeMap<u64, u64>,
     /// Applied index of each member, from its last heartbeat response.
     applied: BTreeMap<u64, u64>,
-    /// The change whose turn it is, and the members that have answered since its turn began.
+    /// The change whose turn it is, and the members with a state that have answered since its turn began.
     asked: Option<(RequestId, BTreeSet<u64>)>,
 }
 
@@ -50,6 +52,17 @@ impl Answers {
     /// Returns the index up to which a member is known to have applied the log.
     pub fn applied_index(&self, member: u64) -> u64 {
         self.applied.get(&member).copied().unwrap_or_default()
+    }
+
+    /// Returns whether a member has given no answer with a state for a whole election timeout of this term.
+    fn is_down(&self, member: u64, own: &Options, now: u64) -> bool {
+        now - self.last.get(&member).unwrap_or(&self.since) >= own.election_ticks as u64
+    }
+
+    /// Returns whether a member has answered without a state within the last election timeout.
+    fn is_joining(&self, member: u64, own: &Options, now: u64) -> bool {
+        let last = self.last_without_state.get(&member);
+        last.is_some_and(|tick| now - tick < own.election_ticks as u64)
     }
 }
 
@@ -76,21 +89,37 @@ impl<E: Engine> Replica<E> {
         }
         let answers = &mut self.membership.answers;
         answers.enter(message.term, self.now);
-        answers.last.insert(message.from, self.now);
         if message.get_msg_type() == MessageType::MsgHeartbeatResponse {
             answers.applied.insert(message.from, message.index);
             self.handover.disk_pace.reported(message.from, message.reject_hint);
             self.handover.priorities.reported(message.from, message.priority);
         }
+        // A member without a state gives no vote, so it could not help to replace this leader.
+        let matched = self.node.raft.prs().get(message.from).map_or(0, |progress| progress.matched);
+        let has_state = matched > 0 || answers.applied_index(message.from) > 0;
+        if !has_state && !mutant!(CountJoiningVoter) {
+            answers.last_without_state.insert(message.from, self.now);
+            return;
+        }
+        answers.last.insert(message.from, self.now);
         if let Some((_, answered)) = &mut answers.asked {
             answered.insert(message.from);
         }
     }
 
-    /// Returns whether a member has answered within the last election timeout.
+    /// Returns whether a member with a state has answered within the last election timeout.
     pub(super) fn has_just_answered(&self, member: u64) -> bool {
         let last = self.membership.answers.last.get(&member);
         last.is_some_and(|tick| self.now - tick <= self.options.election_ticks as u64)
+    }
+
+    /// Returns the reason and the remedy if another member counts as down for this leader. Forgets the
+    /// answers of earlier terms.
+    pub(super) fn why_down(&mut self, member: u64) -> Option<String> {
+        let answers = &mut self.membership.answers;
+        answers.enter(self.node.raft.term, self.now);
+        let is_down = answers.is_down(member, &self.options, self.now);
+        is_down.then(|| answers.describe_down(member, &self.options, self.now))
     }
 
     /// Returns whether a majority of the voters that a change leaves works. Pings all members if
@@ -129,22 +158,35 @@ impl Answers {
         let has_answered = |id: u64| {
             id == own.id || self.asked.as_ref().is_some_and(|(_, answered)| answered.contains(&id))
         };
-        let is_down = |id: u64| {
-            let silent = now - self.last.get(&id).unwrap_or(&self.since);
-            !has_answered(id) && silent >= own.election_ticks as u64
-        };
+        let is_down = |id: u64| !has_answered(id) && self.is_down(id, own, now);
         let majority = voters.len() / 2 + 1;
         let down: Vec<u64> = voters.iter().copied().filter(|id| is_down(*id)).collect();
         let answered = voters.iter().filter(|id| has_answered(**id)).count();
         match promoted {
-            Some(id) if is_down(id) => {
-                Quorum::Missing(format!("member {id} does not answer; start it first"))
+            Some(id) if is_down(id) => Quorum::Missing(self.describe_down(id, own, now)),
+            _ if voters.len() - down.len() < majority => {
+                let joining = down.iter().copied().find(|id| self.is_joining(*id, own, now));
+                Quorum::Missing(joining.map_or_else(|| too_few(&down), not_joined))
             }
-            _ if voters.len() - down.len() < majority => Quorum::Missing(too_few(&down)),
             _ if answered >= majority && promoted.is_none_or(has_answered) => Quorum::Works,
             _ => Quorum::Awaited,
         }
     }
+
+    fn describe_down(&self, member: u64, own: &Options, now: u64) -> String {
+        if self.is_joining(member, own, now) {
+            format!("member {member} has not received the data yet; try again when it is ready")
+        } else {
+            format!("member {member} does not answer; start it first")
+        }
+    }
+}
+
+fn not_joined(id: u64) -> String {
+    format!(
+        "member {id} has not received the data yet, and without it the voters after this change would \
+         have no quorum; try again when it is ready"
+    )
 }
 
 fn too_few(down: &[u64]) -> String {
