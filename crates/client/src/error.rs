@@ -62,6 +62,11 @@ const REMEDIES: &[(&str, &str)] = &[
         "no leader",
         "see why with `metastore status`; `metastore get --stale` needs none, once the member has joined",
     ),
+    (
+        "unhealthy cluster",
+        "wait for members that have just started or still receive the data; otherwise start or remove \
+         those that `metastore status` cannot reach",
+    ),
     ("read-only", "`metastore follow status` shows the role of the cluster"),
     ("standby", "`metastore follow status` shows the role of the cluster"),
     ("has been compacted", "name a later revision; `metastore log` shows the history that is left"),

@@ -132,7 +132,7 @@ async fn status(client: &mut Client, out: &mut Output) -> Result<()> {
             let remedy = "read its log if it does not catch up, or name another with --endpoints";
             return Err(Error::failed(what, remedy));
         }
-        let remedy = "start the members that are down, or check the network between them";
+        let remedy = "start the members that are down, or check their logs and their network";
         return Err(Error::failed(format!("there is no working majority ({up})"), remedy));
     }
     printed

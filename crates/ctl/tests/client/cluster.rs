@@ -69,6 +69,7 @@ async fn the_printed_command_replaces_a_member() {
     sh.fails("$M member replace 3", 1, "is running");
     cluster.node_mut(3).kill();
     assert!(sh.ok("$M status").contains("unreachable"));
+    sh.fails("$M member remove 1", 1, "start or remove those that `metastore status`");
     for (mistyped, code) in
         [("http://127.0.0.256:2380", 1), ("http://:2380", 1), ("http://host", 2)]
     {
