@@ -216,27 +216,30 @@ impl<E: Engine> Replica<E> {
         target: u64,
         effects: &mut Vec<Effect>,
     ) {
-        let refusal = if self.node.raft.leader_id == target {
-            Answer::Led
-        } else if !self.leads() {
-            Answer::NotLeader(self.node.raft.leader_id)
+        let leader = self.node.raft.leader_id;
+        if leader == target {
+            effects.push(Effect::Answer(id, Answer::Led));
+        } else if self.leads() {
+            let deadline = self.now + 2 * self.options.election_ticks as u64;
+            self.handover.transfers.push(Transfer { id, target, deadline, has_begun: false });
         } else {
-            match machine::member(&self.members, target) {
-                None => Answer::Rejected(Rejected::MemberNotFound(target)),
-                Some(member) if member.learner => Answer::Rejected(Rejected::Conflict(format!(
-                    "member {target} is a learner; promote it first"
-                ))),
-                Some(_) if self.is_marked_corrupt(target) => Answer::Rejected(Rejected::Conflict(
-                    format!("the CORRUPT alarm names member {target}; choose another"),
-                )),
-                Some(_) => {
-                    let deadline = self.now + 2 * self.options.election_ticks as u64;
-                    let transfer = Transfer { id, target, deadline, has_begun: false };
-                    return self.handover.transfers.push(transfer);
-                }
-            }
+            effects.push(Effect::Answer(id, Answer::NotLeader(leader)));
+        }
+    }
+
+    /// Returns why `target` cannot take over from this leader now.
+    fn transfer_refusal(&mut self, target: u64) -> Option<Rejected> {
+        let Some(member) = machine::member(&self.members, target) else {
+            return Some(Rejected::MemberNotFound(target));
         };
-        effects.push(Effect::Answer(id, refusal));
+        let why = if member.learner {
+            format!("member {target} is a learner; promote it first")
+        } else if self.is_marked_corrupt(target) {
+            format!("the CORRUPT alarm names member {target}; choose another")
+        } else {
+            self.why_down(target)?
+        };
+        Some(Rejected::Conflict(why))
     }
 
     /// Returns whether a member has answered since raft's last check of the quorum. After each check and
@@ -245,17 +248,16 @@ impl<E: Engine> Replica<E> {
         self.node.raft.prs().get(id).is_some_and(|progress| progress.recent_active)
     }
 
-    /// Begins each transfer whose target has answered in this term, and refuses those whose target is down.
-    /// The others wait, so that a new leader holds back no write for a dead member.
+    /// Begins each transfer whose target has answered in this term, and refuses those whose target cannot
+    /// take over. The others wait, so that a new leader holds back no write for a dead member.
     pub(super) fn begin_transfers(&mut self, effects: &mut Vec<Effect>) {
         let mut transfers = std::mem::take(&mut self.handover.transfers);
         transfers.retain_mut(|transfer| {
             if transfer.has_begun || !self.leads() {
                 return true;
             }
-            if let Some(why) = self.why_down(transfer.target) {
-                let refusal = Answer::Rejected(Rejected::Conflict(why));
-                effects.push(Effect::Answer(transfer.id, refusal));
+            if let Some(refusal) = self.transfer_refusal(transfer.target) {
+                effects.push(Effect::Answer(transfer.id, Answer::Rejected(refusal)));
                 return false;
             }
             if self.has_just_answered(transfer.target) {
