@@ -90,7 +90,7 @@ impl<E: Engine> Replica<E> {
     }
 
     /// Returns the history of the log as raft has it, with the changes since the last `Ready`.
-    fn present_term_history(&self) -> TermHistory {
+    pub(super) fn present_term_history(&self) -> TermHistory {
         let log = &self.node.raft.raft_log;
         let mut history = match &log.unstable.snapshot {
             Some(snapshot) => {

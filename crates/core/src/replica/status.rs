@@ -55,7 +55,7 @@ impl<E: Engine> Replica<E> {
             first_index: log.first(),
             last_index: log.last(),
             snapshot_index: self.snapshots.newest_index(),
-            term_history: self.term_history.clone(),
+            term_history: self.present_term_history(),
             hears_rival: self.hears_rival(),
             hears_leader: self.hears_leader(),
             pending_proposals: self.proposals.pending(),

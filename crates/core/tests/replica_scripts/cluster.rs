@@ -237,7 +237,12 @@ impl Cluster {
 
     fn flush(&mut self, id: u64) -> Answer {
         let mut effects = Vec::new();
-        self.process(id)?.replica.flush(&mut effects)?;
+        let replica = &mut self.process(id)?.replica;
+        replica.flush(&mut effects)?;
+        let status = replica.status();
+        if status.term_history.commit().index != status.commit_index {
+            return Err(format!("the term history of node {id} has another commit index").into());
+        }
         self.perform(id, effects)
     }
 
