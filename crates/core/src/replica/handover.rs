@@ -186,9 +186,9 @@ impl<E: Engine> Replica<E> {
         next
     }
 
-    /// Returns the best voter to take over: recently active, not catching up if possible, with the
-    /// highest priority, and with the longest log. Considers only voters that were not asked yet and
-    /// have applied everything up to `applied`.
+    /// Returns the best voter to take over: if possible one that misses no heartbeats and is not catching
+    /// up, with the highest priority, and with the longest log. Considers only voters that have just
+    /// answered, were not asked yet, and have applied everything up to `applied`.
     fn best_successor(&self, applied: u64) -> Option<u64> {
         let progress = self.node.raft.prs();
         let voters = machine::conf_state(&self.members).voters;
@@ -197,10 +197,11 @@ impl<E: Engine> Replica<E> {
             .filter(|id| *id != self.options.id && !self.is_marked_corrupt(*id))
             .filter(|id| !self.handover.asked.1.contains(id))
             .filter(|id| self.membership.answers.applied_index(*id) >= applied)
-            .filter(|id| self.recently_active(*id))
+            .filter(|id| self.has_just_answered(*id))
             .max_by_key(|id| {
                 let matched = progress.get(*id).map(|it| it.matched);
-                (!self.lags(*id), self.handover.priorities.of(*id), matched, *id)
+                let priority = self.handover.priorities.of(*id);
+                (!self.misses_heartbeats(*id), !self.lags(*id), priority, matched, *id)
             })
     }
 
@@ -240,12 +241,6 @@ impl<E: Engine> Replica<E> {
             self.why_down(target)?
         };
         Some(Rejected::Conflict(why))
-    }
-
-    /// Returns whether a member has answered since raft's last check of the quorum. After each check and
-    /// each election that is false for a round trip, so it suits only decisions that every tick repeats.
-    pub(super) fn recently_active(&self, id: u64) -> bool {
-        self.node.raft.prs().get(id).is_some_and(|progress| progress.recent_active)
     }
 
     /// Begins each transfer whose target has answered in this term, and refuses those whose target cannot

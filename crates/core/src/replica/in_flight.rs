@@ -243,7 +243,7 @@ impl<E: Engine> Replica<E> {
         while self.applying.handed_out < self.applying.committed && !self.applying.is_full() {
             let (low, high) = (self.applying.handed_out + 1, self.applying.committed + 1);
             if low == self.applying.removal && !self.may_leave(low) {
-                self.hand_over("it was removed");
+                self.hand_over("this member was removed");
                 break;
             }
             let chunk = APPLY_CHUNK_BYTES.min(self.options.max_apply_bytes as u64);

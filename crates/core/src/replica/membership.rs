@@ -201,7 +201,7 @@ impl<E: Engine> Replica<E> {
             .members
             .iter()
             .filter(wants)
-            .find(|member| self.recently_active(member.id) && self.lag(member.id).is_none());
+            .find(|member| self.has_just_answered(member.id) && self.lag(member.id).is_none());
         if let Some(member) = ready {
             self.membership.internal_sequence += 1;
             let sequence = INTERNAL | self.membership.internal_sequence;

@@ -96,7 +96,10 @@ impl<E: Engine> Replica<E> {
         }
         // A member without a state gives no vote, so it could not help to replace this leader.
         let matched = self.node.raft.prs().get(message.from).map_or(0, |progress| progress.matched);
-        let has_state = matched > 0 || answers.applied_index(message.from) > 0;
+        // Raft has not seen this answer yet, so `matched` lacks the first confirmation of a term.
+        let confirms = message.get_msg_type() == MessageType::MsgAppendResponse && !message.reject;
+        let confirmed = if confirms { message.index } else { matched };
+        let has_state = confirmed > 0 || answers.applied_index(message.from) > 0;
         if !has_state && !mutant!(CountJoiningVoter) {
             answers.last_without_state.insert(message.from, self.now);
             return;
@@ -109,8 +112,17 @@ impl<E: Engine> Replica<E> {
 
     /// Returns whether a member with a state has answered within the last election timeout.
     pub(super) fn has_just_answered(&self, member: u64) -> bool {
+        self.has_answered_within(member, self.options.election_ticks)
+    }
+
+    /// Returns whether a member has left more than the last heartbeat unanswered, and may have just failed.
+    pub(super) fn misses_heartbeats(&self, member: u64) -> bool {
+        !self.has_answered_within(member, 2 * self.options.heartbeat_ticks)
+    }
+
+    fn has_answered_within(&self, member: u64, ticks: usize) -> bool {
         let last = self.membership.answers.last.get(&member);
-        last.is_some_and(|tick| self.now - tick <= self.options.election_ticks as u64)
+        last.is_some_and(|tick| self.now - tick <= ticks as u64)
     }
 
     /// Returns the reason and the remedy if another member counts as down for this leader. Forgets the
