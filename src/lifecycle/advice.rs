@@ -252,8 +252,8 @@ pub(super) fn older_copy(id: u64, peer: u64, copied: &DurableState, known: &Dura
 }
 
 /// Explains the mark of a member whose side has lost to a rival.
-pub(super) fn outranked(id: u64, mark: Mark) -> String {
-    let id = id_text(id);
+pub(super) fn outranked(own: &Report, mark: Mark) -> String {
+    let id = id_text(own.hello.member_id);
     let (what, remedy) = match mark {
         Mark::FoundedTwice => (
             format!(
@@ -270,9 +270,22 @@ pub(super) fn outranked(id: u64, mark: Mark) -> String {
              again without its file `superseded` instead",
         ),
     };
-    format!(
-        "{what}; {KEEP}; {CHANGE_SIDES}; to go on from these data, stop the other side and {remedy}"
-    )
+    let leave = format!("{what}; {}; {CHANGE_SIDES}", what_to_keep(own));
+    if own.has_state() {
+        format!("{leave}; to go on from these data, stop the other side and {remedy}")
+    } else {
+        leave
+    }
+}
+
+/// Names the data that a member in doubt should keep.
+fn what_to_keep(own: &Report) -> &'static str {
+    if own.has_state() {
+        KEEP
+    } else {
+        "this member has not received the data, so it cannot be read or forced; keep the data of its \
+         former peers, which may hold writes that the other side lacks"
+    }
 }
 
 /// Describes a rival, and how it has parted from this member.
@@ -317,12 +330,13 @@ pub(super) fn notified(rival: &Report, own: &Report, address: &str) -> String {
     )
 }
 
-pub(super) fn listed_elsewhere(peer: &Report) -> String {
+pub(super) fn listed_elsewhere(peer: &Report, own: &Report) -> String {
     format!(
         "{} belongs to another cluster, which has a quorum and lists this member's URL; this member \
-         acknowledges nothing meanwhile; {KEEP}; if it has left that cluster on purpose, remove its \
+         acknowledges nothing meanwhile; {}; if it has left that cluster on purpose, remove its \
          URL there",
-        place(peer)
+        place(peer),
+        what_to_keep(own)
     )
 }
 

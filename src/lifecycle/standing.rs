@@ -34,7 +34,7 @@ impl Lifecycle {
         {
             self.leave(effects);
         } else if let Some(mark) = self.marks.last() {
-            self.withdraw(advice::outranked(id, *mark), effects);
+            self.withdraw(advice::outranked(&self.own_report(), *mark), effects);
         }
     }
 
@@ -70,7 +70,7 @@ impl Lifecycle {
             // A force to read this copy must find the winner, or it would supersede it.
             working.for_each(|rival| self.remember_side(rival, effects));
             self.mark(mark, effects);
-            self.withdraw_anew(advice::outranked(self.options.id, mark), effects);
+            self.withdraw_anew(advice::outranked(&own, mark), effects);
         }
         self.update_contacts(effects);
         if self.withdrawal.is_none() {
@@ -153,7 +153,7 @@ impl Lifecycle {
         let former = self.former_cluster(&self.own_urls(), own, survey);
         let cause = threat
             .map(|rival| (rival, advice::rival_with_quorum(rival, own)))
-            .or_else(|| former.map(|peer| (peer, advice::listed_elsewhere(peer))));
+            .or_else(|| former.map(|peer| (peer, advice::listed_elsewhere(peer, own))));
         if let Some((rival, _)) = cause {
             // The next start must find the rival before it serves.
             self.remember_side(rival, effects);

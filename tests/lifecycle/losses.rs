@@ -125,6 +125,19 @@ fn a_force_is_refused_beside_a_leader_that_sends_a_late_founder_its_first_snapsh
     assert!(world.machines[1].process.is_none(), "it supersedes a cluster that is about to serve");
 }
 
+#[test]
+fn a_superseded_member_without_a_state_advises_no_force() {
+    let mut world = empty((3, 3, false));
+    (0..2).for_each(|at| apply(&mut world, Action::Start, at));
+    assert!(world.act(Action::SwitchPlan, 2));
+    world.machines[0].process = None;
+    apply(&mut world, Action::Force, 1);
+
+    assert!(world.serves(1) && !world.has_state(2));
+    let warning = &world.process_mut(2).warning;
+    assert!(warning.contains("cannot be read or forced"), "rule 3: {warning}");
+}
+
 /// Returns a stopped cluster whose first machine is restored and runs, beside the second, which has
 /// never run and waits. The first machine has a copy of its former disk.
 fn late_founder_beside_restore(machines: usize, heals: bool) -> World {

@@ -25,6 +25,9 @@ const REPLACING_ONE: [&str; 4] = ["new id", "empty", "restore ", "import "];
 const REPLACING_SEVERAL: [&str; 4] =
     ["restore all", "import all", "import each", "them without data"];
 
+/// Words of advice that only a member with a state can follow.
+const NEEDING_STATE: [&str; 2] = ["show its state", "go on from these data"];
+
 /// Checks rule 4 on a message. That of a member without data counts too, because it is about the others.
 fn check_advice(text: &str) {
     let says = |phrases: &[&str]| phrases.iter().any(|phrase| text.contains(phrase));
@@ -49,6 +52,10 @@ impl World {
         }
         let Some(data) = self.data(at) else { return };
         match effect {
+            Effect::Warn(text) if !self.has_state(at) => {
+                let offers_state = NEEDING_STATE.iter().any(|phrase| text.contains(phrase));
+                assert!(!offers_state, "rule 3: {at} has no state, but advises: {text}");
+            }
             Effect::Mark(Mark::FoundedTwice | Mark::Superseded(_)) => {
                 let is_rival =
                     |other| self.data(other).is_some_and(|it| !Self::are_allies(data, it));
