@@ -208,6 +208,6 @@ deps: # install missing build dependencies; announce the long first build
 	@scripts/deps.sh
 	$(if $(filter dev test,$(PROFILE)),@scripts/rocksdb.sh install)
 	@$(if $(filter dev test,$(PROFILE)),[ -n "$$(scripts/rocksdb.sh print)" ] ||) \
-		ls "$(TARGET_DIR)/$(PROFILE_DIR)"/build/librocksdb-sys-*/out/librocksdb.a >/dev/null 2>&1 || \
+		ls "$(TARGET_DIR)/$(PROFILE_DIR)"/build/librocksdb-sys/*/out/librocksdb.a >/dev/null 2>&1 || \
 		echo "First build: RocksDB compiles for about 16 minutes on two cores, once. For development" \
 			"builds, install micromamba, conda or pixi to get it prebuilt."

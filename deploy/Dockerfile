@@ -1,7 +1,7 @@
 # syntax=docker/dockerfile:1
 # From the top of the source: docker build -f deploy/Dockerfile -t metastore:0.1.0 .
 
-FROM rust:1-slim-trixie AS build
+FROM rust:1.100-slim-trixie AS build
 RUN apt-get update \
     && apt-get install -y --no-install-recommends g++ make libclang-dev \
     && rm -rf /var/lib/apt/lists/*

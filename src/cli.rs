@@ -72,7 +72,7 @@ pub use web::WebArgs;
 const MIN_RETENTION: Duration = Duration::from_secs(1);
 
 /// Maximum retention of periodic compaction. A longer one is probably a wrong unit.
-const MAX_RETENTION: Duration = Duration::from_secs(10 * 366 * 24 * 3600);
+const MAX_RETENTION: Duration = Duration::from_hours(10 * 366 * 24);
 
 const AFTER_SHORT_HELP: &str =
     "Without a command it runs a node: see `metastore --help`, or `help COMMAND`.";

@@ -57,13 +57,13 @@ pub const MAX_RESPONSE_BYTES_CEILING: u64 = 2 << 30;
 pub const MAX_ELECTION_TICKS: u32 = 10_000;
 
 /// Maximum of the timing options. A clock plus this duration cannot overflow.
-pub const MAX_DURATION: Duration = Duration::from_secs(24 * 60 * 60);
+pub const MAX_DURATION: Duration = Duration::from_hours(24);
 
 /// Minimum of `--corruption-check-interval`. A shorter one is probably a wrong unit.
 pub const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum of `--corruption-check-interval`: 31 days.
-pub const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(31 * 24 * 60 * 60);
+pub const MAX_CHECK_INTERVAL: Duration = Duration::from_hours(31 * 24);
 
 /// Minimum of `--watch-progress-notify-interval`, as in etcd.
 pub const MIN_PROGRESS_INTERVAL: Duration = Duration::from_millis(100);

@@ -22,14 +22,14 @@ use authority::Authority;
 use files::PemPair;
 
 /// Time by which a certificate is valid before it is made, because the clocks of machines differ.
-const CLOCK_SKEW: Duration = Duration::from_secs(3600);
+const CLOCK_SKEW: Duration = Duration::from_hours(1);
 
 /// Default lifetime of a CA.
-const CA_LIFETIME: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
+const CA_LIFETIME: Duration = Duration::from_hours(10 * 365 * 24);
 
 /// Default lifetime of the certificates of members and clients. Some systems refuse those that live
 /// longer than 825 days.
-const LIFETIME: Duration = Duration::from_secs(2 * 365 * 24 * 3600);
+const LIFETIME: Duration = Duration::from_hours(2 * 365 * 24);
 
 /// Directory of the files, and what to make there.
 #[derive(Debug, Clone)]

@@ -19,7 +19,7 @@ use crate::{
 };
 
 const MIN_LAG: Duration = Duration::from_millis(100);
-const MAX_LAG: Duration = Duration::from_secs(3600);
+const MAX_LAG: Duration = Duration::from_hours(1);
 const MIN_KEEP: Duration = Duration::from_secs(1);
 
 /// Options of a member's continuous back-up.

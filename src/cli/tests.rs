@@ -56,7 +56,7 @@ fn without_flags_a_node_is_a_cluster_of_its_own() {
     assert_eq!(config.request_timeout, Duration::from_secs(5));
     assert_eq!(config.max_request_bytes, 3 << 19);
     assert_eq!(config.snapshot_count, 10_000);
-    assert_eq!(config.corruption_check_interval, Duration::from_secs(12 * 3600));
+    assert_eq!(config.corruption_check_interval, Duration::from_hours(12));
     assert_eq!(config.log_level, slog::Level::Info);
     assert!(!config.join);
 }

@@ -11,7 +11,7 @@ use crate::{
 pub(super) const COSTS: std::ops::RangeInclusive<u32> = 4..=31;
 
 /// Maximum of `--auth-token-ttl`: one year.
-pub(super) const MAX_TOKEN_TTL: Duration = Duration::from_secs(366 * 24 * 3600);
+pub(super) const MAX_TOKEN_TTL: Duration = Duration::from_hours(366 * 24);
 
 /// Options for users.
 #[derive(Debug, Clone, clap::Args)]

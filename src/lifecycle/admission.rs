@@ -25,7 +25,7 @@ const MAX_MEMBERS: usize = 9;
 
 /// Time for which a change is recent. So long an addition counts towards the limit on replacements,
 /// and the role of a removed learner passes to its successor.
-const RECENT_TIME: Duration = Duration::from_secs(60 * 60);
+const RECENT_TIME: Duration = Duration::from_hours(1);
 
 /// Time for which a learner counts as joining after its addition, although it has not connected.
 const ARRIVAL_TIME: Duration = Duration::from_secs(10);

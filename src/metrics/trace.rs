@@ -135,7 +135,7 @@ mod tests {
 
     #[test]
     fn a_stopwatch_advances_only_during_work() {
-        let (watch, hour) = (Stopwatch::default(), Duration::from_secs(3600));
+        let (watch, hour) = (Stopwatch::default(), Duration::from_hours(1));
         let in_an_hour = || watch.read(Instant::now() + hour);
         assert_eq!(in_an_hour(), Duration::ZERO);
         assert!(watch.time(in_an_hour) >= hour);

@@ -156,7 +156,7 @@ mod tests {
         let data = [&b"\0\0\x11\0\0\0\0\0\x01"[..], ping].concat();
         let bytes = [PREFACE, ping, &data[..], answer, ping, ping].concat();
         for size in 1..bytes.len() {
-            let mut limited = PingLimited::new((), Some(Duration::from_secs(3600)), |_, _| {});
+            let mut limited = PingLimited::new((), Some(Duration::from_hours(1)), |_, _| {});
             bytes.chunks(size).for_each(|chunk| limited.note_received(chunk));
             limited.note_sent(answer);
             assert_eq!(limited.strikes, 2, "{size}");

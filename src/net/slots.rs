@@ -391,7 +391,7 @@ mod tests {
 
     #[tokio::test]
     async fn no_busy_connection_is_evicted_while_others_are_idle() {
-        let slots = Slots::with_grace(3, Duration::from_secs(3600));
+        let slots = Slots::with_grace(3, Duration::from_hours(1));
         let busy = [slots.take(HERE).await, slots.take(HERE).await];
         busy.iter().for_each(Slot::begin);
         let _silent = slots.take(IpAddr::from([127, 0, 0, 2])).await;
@@ -416,7 +416,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_new_connection_is_not_closed_during_its_grace_period() {
-        let slots = Slots::with_grace(1, Duration::from_secs(3600));
+        let slots = Slots::with_grace(1, Duration::from_hours(1));
         let only = slots.take(HERE).await;
         let mut newcomer = pin!(slots.take(HERE));
         assert!(timeout(SOON, newcomer.as_mut()).await.is_err());

@@ -68,7 +68,7 @@ mod tests {
 
     #[test]
     fn the_throttle_passes_only_the_first_of_a_burst() {
-        let throttle = Throttle::new(Duration::from_secs(3600));
+        let throttle = Throttle::new(Duration::from_hours(1));
         assert!(throttle.pass());
         assert!(!throttle.pass());
         let open = Throttle::new(Duration::ZERO);

@@ -22,7 +22,7 @@ use crate::{
 const MONITORING_CONNECTIONS: usize = 256;
 
 /// Interval between pings that are turned off. A clock plus this duration cannot overflow.
-const NEVER: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
+const NEVER: Duration = Duration::from_hours(10 * 365 * 24);
 
 /// Listeners that are open, but not served yet.
 pub(super) struct Listeners {

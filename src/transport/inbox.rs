@@ -205,7 +205,7 @@ impl Queues {
 /// Adds `amount` to a counter and returns true, unless the result would exceed `bound`.
 fn take(count: &AtomicUsize, amount: usize, bound: usize) -> bool {
     count
-        .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |held| {
+        .try_update(Ordering::Relaxed, Ordering::Relaxed, |held| {
             held.checked_add(amount).filter(|total| *total <= bound)
         })
         .is_ok()

@@ -352,7 +352,7 @@ fn the_limit_raises_an_alarm_until_an_hour_has_passed() {
     }
     assert!(world.process_mut(0).warning.contains("joined 2 times within an hour"));
     assert_eq!(world.data_mut(1).alarms().alarms.len(), 1);
-    world.now += Duration::from_secs(60 * 60);
+    world.now += Duration::from_hours(1);
     world.heal();
     assert!(world.is_whole());
 }
@@ -442,7 +442,7 @@ fn the_role_of_a_removed_learner_ends_after_an_hour() {
     let mut world = grown(healing((3, 3, true)));
     assert!(world.commit(0, |members| members.members[2].learner = true));
     assert!(world.act(Action::Stop, 2) && world.act(Action::Remove, 2));
-    world.now += Duration::from_secs(60 * 60);
+    world.now += Duration::from_hours(1);
     assert!(!admitted(&mut world, 2).stays_learner());
 }
 

@@ -103,7 +103,7 @@ impl Authority {
         });
         let list = CertificateRevocationListParams {
             this_update: now,
-            next_update: now + Duration::from_secs(3600),
+            next_update: now + Duration::from_hours(1),
             crl_number: SerialNumber::from_slice(&[1]),
             issuing_distribution_point: None,
             revoked_certs: revoked.collect(),

@@ -37,7 +37,7 @@ pub const PAUSE: Duration = Duration::from_millis(100);
 const GREETING_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Time for the answer to a request of [`Mode::Patient`].
-const FOR_EVER: Duration = Duration::from_secs(365 * 24 * 3600);
+const FOR_EVER: Duration = Duration::from_hours(365 * 24);
 
 /// Time for which a login waits for an election, before a read falls back to the password.
 const ELECTION_WAIT: Duration = Duration::from_secs(5);

@@ -174,7 +174,7 @@ impl Jwt {
             }
         };
         // With a short lifetime, the check's token could expire before it is verified.
-        let jwt = Self { method: name, signer, verifier, ttl: Duration::from_secs(3600) };
+        let jwt = Self { method: name, signer, verifier, ttl: Duration::from_hours(1) };
         jwt.check_pair()?;
         Ok(Self { ttl: options.ttl, ..jwt })
     }

@@ -34,7 +34,7 @@ impl Deadline {
 fn parse(text: &str) -> Option<Duration> {
     let (number, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     let unit = match unit {
-        "H" => Duration::from_secs(3600),
+        "H" => Duration::from_hours(1),
         "M" => Duration::from_secs(60),
         "S" => Duration::from_secs(1),
         "m" => Duration::from_millis(1),

@@ -30,7 +30,7 @@ use crate::{
 const YEAR: u64 = 365 * 24 * 60 * 60;
 
 /// Time before its making from which a certificate is valid, for clients whose clocks are slow.
-const HEAD_START: Duration = Duration::from_secs(60 * 60);
+const HEAD_START: Duration = Duration::from_hours(1);
 
 /// Returns the files of the certificate and the key for a port. Makes new ones if they are missing,
 /// damaged or expired.

@@ -22,7 +22,7 @@ const MAX_TURN: Duration = Duration::from_millis(500);
 const PAUSES_FROM: Duration = Duration::from_millis(250);
 
 /// Time after which there are no more pauses.
-const PAUSES_UNTIL: Duration = Duration::from_secs(3600);
+const PAUSES_UNTIL: Duration = Duration::from_hours(1);
 
 /// Pace of one hash.
 #[derive(Debug)]

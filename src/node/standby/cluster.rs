@@ -21,7 +21,7 @@ use crate::{
 
 /// Maximum time for a command. The installation of a copy takes minutes, and a leader without a
 /// quorum ends its tasks much sooner.
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+const COMMAND_TIMEOUT: Duration = Duration::from_hours(24);
 
 /// Time for which a warning is not repeated.
 const WARNING_INTERVAL: Duration = Duration::from_secs(600);

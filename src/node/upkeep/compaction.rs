@@ -12,10 +12,10 @@ use crate::{
 };
 
 /// Interval between compactions in revision mode, as in etcd.
-const REVISION_INTERVAL: Duration = Duration::from_secs(5 * 60);
+const REVISION_INTERVAL: Duration = Duration::from_mins(5);
 
 /// Maximum interval between compactions in periodic mode, as in etcd.
-const MAX_PERIODIC_INTERVAL: Duration = Duration::from_secs(60 * 60);
+const MAX_PERIODIC_INTERVAL: Duration = Duration::from_hours(1);
 
 /// Number of revision samples per retention period. Retention is accurate to one tenth of it.
 const SAMPLES: u32 = 10;

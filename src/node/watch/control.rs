@@ -142,7 +142,7 @@ impl WatchStreams {
 
     fn place(&self) -> Result<StreamPermit, Rejected> {
         let one_more = |open: usize| (open < MAX_WATCH_STREAMS).then_some(open + 1);
-        match self.streams.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_more) {
+        match self.streams.try_update(Ordering::Relaxed, Ordering::Relaxed, one_more) {
             Ok(_) => Ok(StreamPermit(Arc::clone(&self.streams))),
             Err(open) => Err(Rejected::Overloaded(format!(
                 "{open} watch streams are open on this node, which is the maximum; close some, or \

@@ -299,7 +299,7 @@ impl World {
             let Some((url, receiver)) = found else { continue };
             self.announce(id, directory, receiver);
             receiver.claim(id, &directory.own_url().expect("it is listed"));
-            let named = Some(url.clone()).filter(|_| self.omitted != Omitted::UrlOfStream);
+            let named = (self.omitted != Omitted::UrlOfStream).then(|| url.clone());
             receiver.note_stream_from(id, named, false);
             directory.set_link(peer, Some(url));
         }

@@ -32,7 +32,7 @@ const MIN_KEPT_BYTES: u64 = 1 << 20;
 
 /// Time without a write after which a partial image is deleted. By then the member has caught up in
 /// another way, or has no leader.
-const LIFETIME: Duration = Duration::from_secs(3600);
+const LIFETIME: Duration = Duration::from_hours(1);
 
 /// Directory into which an image is being received.
 pub(super) struct Partial {

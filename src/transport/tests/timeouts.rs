@@ -28,7 +28,7 @@ const TAKES_NOTHING: &[u8] =
 const IMPATIENT: Timeouts = Timeouts {
     header: SHORT,
     answer: SHORT,
-    ping: Duration::from_secs(3600),
+    ping: Duration::from_hours(1),
     pong: SHORT,
     drain: SHORT,
 };

@@ -12,7 +12,7 @@ use super::{
     process::{Cluster, eventually},
 };
 
-const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+const DAY: Duration = Duration::from_hours(24);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_end_of_each_certificate_is_in_the_log_the_metrics_and_the_status() {

@@ -545,11 +545,11 @@ fn members(size: usize, setup: &Setup) -> io::Result<Vec<Member>> {
     // Holds all ports until the end, so that none is assigned twice.
     let listeners = (0..2 * size).map(|_| TcpListener::bind((host, 0)));
     let listeners = listeners.collect::<io::Result<Vec<_>>>()?;
-    let members = listeners.chunks_exact(2).zip(1..).map(|(listeners, id)| {
-        let peer = listeners[1].local_addr()?;
+    let members = listeners.as_chunks().0.iter().zip(1..).map(|([client, peer], id)| {
+        let peer = peer.local_addr()?;
         Ok(Member {
             id,
-            client: listeners[0].local_addr()?,
+            client: client.local_addr()?,
             peer,
             relay: setup.round_trip.map(|time| Relay::start(peer, time)).transpose()?,
             has_joined: false,

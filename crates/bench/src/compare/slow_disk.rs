@@ -118,9 +118,8 @@ mod kernel {
             let mut held: VecDeque<(Instant, u64)> = VecDeque::new();
             while let Some(counter) = counter.upgrade() {
                 let now = Instant::now();
-                if let Some(&(_, call)) = held.front().filter(|(due, _)| *due <= now) {
+                if let Some((_, call)) = held.pop_front_if(|(due, _)| *due <= now) {
                     self.release(call);
-                    held.pop_front();
                 } else if let Some(call) =
                     self.next(held.front().map_or(IDLE_POLL, |(due, _)| *due - now))
                 {

@@ -70,7 +70,7 @@ impl Writer {
         let load = Arc::clone(&self.load);
         let nodes = load.shape().nodes;
         let take = |number| (number < nodes + load.pod_limit()).then_some(number + 1);
-        while let Ok(number) = next.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take) {
+        while let Ok(number) = next.try_update(Ordering::Relaxed, Ordering::Relaxed, take) {
             let (kind, number) = match number.checked_sub(nodes) {
                 Some(pod) => (Kind::Pod, pod),
                 None => (Kind::NodeLease, number),

@@ -14,10 +14,10 @@ use crate::{
 
 /// Age of a base after which the next change causes a new one. A restore fetches each segment behind
 /// its base, however small.
-const MAX_BASE_AGE: Duration = Duration::from_secs(24 * 3600);
+const MAX_BASE_AGE: Duration = Duration::from_hours(24);
 
 /// Longest interval between two surveys. Each lists all objects of the cluster.
-const MAX_SURVEY_INTERVAL: Duration = Duration::from_secs(3600);
+const MAX_SURVEY_INTERVAL: Duration = Duration::from_hours(1);
 
 /// Longest interval at which this task looks at the other one.
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(250);

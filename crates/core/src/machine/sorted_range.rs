@@ -142,8 +142,7 @@ fn rank(request: &RangeRequest, pair: &PairRef<'_>, position: u64) -> Vec<u8> {
 fn without_prefixes(value: &[u8]) -> Vec<u8> {
     const BLOCK_BYTES: usize = 64;
 
-    let blocks = value.chunks_exact(BLOCK_BYTES);
-    let rest = blocks.remainder();
+    let (blocks, rest) = value.as_chunks::<BLOCK_BYTES>();
     let mut encoded = Vec::with_capacity((blocks.len() + 1) * (BLOCK_BYTES + 1) + size_of::<u64>());
     for block in blocks {
         encoded.extend_from_slice(block);

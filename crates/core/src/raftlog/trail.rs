@@ -111,8 +111,8 @@ fn encode(numbers: [u64; NUMBERS]) -> Vec<u8> {
 
 fn decode(bytes: &[u8]) -> Option<[u64; NUMBERS]> {
     let mut numbers = [0; NUMBERS];
-    for (number, chunk) in numbers.iter_mut().zip(bytes.chunks_exact(8)) {
-        *number = u64::from_be_bytes(chunk.try_into().ok()?);
+    for (number, chunk) in numbers.iter_mut().zip(bytes.as_chunks().0) {
+        *number = u64::from_be_bytes(*chunk);
     }
     (bytes == encode(numbers)).then_some(numbers)
 }

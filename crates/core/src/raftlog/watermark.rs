@@ -166,8 +166,8 @@ fn read(path: &Path) -> Result<Option<[u64; NUMBERS]>, Fatal> {
         return Err(damaged());
     }
     let mut numbers = [0; NUMBERS];
-    for (number, chunk) in numbers.iter_mut().zip(rest.chunks_exact(8)) {
-        *number = u64::from_be_bytes(chunk.try_into().unwrap_or_default());
+    for (number, chunk) in numbers.iter_mut().zip(rest.as_chunks().0) {
+        *number = u64::from_be_bytes(*chunk);
     }
     Ok(Some(numbers))
 }

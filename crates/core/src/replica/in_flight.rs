@@ -198,10 +198,8 @@ impl AppliesInFlight {
 
     /// Records that the state machine has applied everything up to this index.
     pub fn applied(&mut self, index: u64, now: u64) {
-        while self.under_way.front().is_some_and(|batch| batch.last_index <= index) {
-            if let Some(batch) = self.under_way.pop_front() {
-                self.bytes -= batch.bytes;
-            }
+        while let Some(batch) = self.under_way.pop_front_if(|batch| batch.last_index <= index) {
+            self.bytes -= batch.bytes;
         }
         // The state machine has made progress, even if only within a batch.
         if let Some(next) = self.under_way.front_mut() {

@@ -138,8 +138,8 @@ impl Reads {
 
     /// Queues again the reads of every round that began at or before tick `born`.
     pub fn retry(&mut self, born: u64) {
-        while self.rounds.front().is_some_and(|round| round.born <= born) {
-            self.queued.extend(self.rounds.pop_front().into_iter().flat_map(|round| round.reads));
+        while let Some(round) = self.rounds.pop_front_if(|round| round.born <= born) {
+            self.queued.extend(round.reads);
         }
     }
 

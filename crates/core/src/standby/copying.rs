@@ -34,7 +34,7 @@ impl<S: Source, C: Cluster> Standby<S, C> {
             };
             // A former source may keep its watch open, without ever sending anything.
             let outdated = async {
-                while !self.cluster.wait(Duration::from_secs(3600), &is_outdated).await {}
+                while !self.cluster.wait(Duration::from_hours(1), &is_outdated).await {}
                 Ok(())
             };
             race(outdated, self.follow_keys(source_id)).await

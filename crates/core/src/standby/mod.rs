@@ -176,7 +176,7 @@ impl<S: Source, C: Cluster> Standby<S, C> {
     /// Waits until the cluster is a standby that meets a condition.
     async fn until_following(&self, condition: impl Fn(&Following) -> bool) {
         let holds = |state: &Replication, _| state.following.as_ref().is_some_and(&condition);
-        while !self.cluster.wait(Duration::from_secs(3600), &holds).await {}
+        while !self.cluster.wait(Duration::from_hours(1), &holds).await {}
     }
 
     /// Connects to a member of the source that this standby may follow.

@@ -132,7 +132,7 @@ impl<'a, 'b> JsonParser<'a, 'b> {
             })?;
             match self.text.take() {
                 Some(b'"') => break,
-                Some(b'\\') => token.extend([b'\\'].into_iter().chain(self.text.take())),
+                Some(b'\\') => token.extend(std::iter::once(b'\\').chain(self.text.take())),
                 _ => return Err(Fault::at(line, "a quote is not closed")),
             }
         }

@@ -163,7 +163,7 @@ async fn kept_files_give_way_to_a_sender_that_does_not_resume_and_expire() {
     let kept = break_off(&transfer_of(&one, &two, first.path()), &two, 5 * MIB / 2).await;
     snapshot::expire_partial(two.snapshot_dir.path(), SystemTime::now());
     assert!(kept.exists());
-    let later = SystemTime::now() + Duration::from_secs(2 * 3600);
+    let later = SystemTime::now() + Duration::from_hours(2);
     snapshot::expire_partial(two.snapshot_dir.path(), later);
     assert!(!kept.exists());
     while !is_empty(two.snapshot_dir.path()) {
@@ -186,7 +186,7 @@ async fn a_directory_of_somebody_else_with_a_list_of_hashes_is_left_alone() {
     }
     let image = tables();
     relayed(&transfer_of(&one, &two, image.path()), u64::MAX).await.0.expect("confirmed");
-    let later = SystemTime::now() + Duration::from_secs(2 * 3600);
+    let later = SystemTime::now() + Duration::from_hours(2);
     snapshot::expire_partial(two.snapshot_dir.path(), later);
     assert!(foreign.join("backup.db").exists());
 }

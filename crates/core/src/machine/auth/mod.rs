@@ -103,7 +103,7 @@ impl User {
     /// Returns the bcrypt hash of the password, or `None` for a user that has no password.
     pub fn password_hash(&self) -> Option<&Bytes> {
         let has_password = !self.record.options.as_ref().is_some_and(|options| options.no_password);
-        Some(&self.record.password).filter(|_| has_password)
+        has_password.then_some(&self.record.password)
     }
 
     fn has_role(&self, name: &str) -> bool {
