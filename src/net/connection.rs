@@ -139,9 +139,14 @@ impl RequestCount {
         self.is_identified.store(true, Ordering::Relaxed);
     }
 
+    /// Returns whether a request has come from a client that the service knows.
+    pub(crate) fn is_identified(&self) -> bool {
+        self.is_identified.load(Ordering::Relaxed)
+    }
+
     /// Returns the number of expendable requests if no request has identified its client, and else 0.
     pub(crate) fn requests_of_stranger(&self) -> usize {
-        match self.is_identified.load(Ordering::Relaxed) {
+        match self.is_identified() {
             true => 0,
             false => self.expendable.load(Ordering::Relaxed),
         }

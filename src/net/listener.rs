@@ -181,7 +181,7 @@ impl Default for Timeouts {
         Self {
             header: Duration::from_secs(30),
             answer: Duration::from_secs(120),
-            ping: Duration::from_secs(2 * 60 * 60),
+            ping: Duration::from_hours(2),
             pong: Duration::from_secs(20),
             drain: Duration::from_secs(2),
         }
@@ -319,7 +319,7 @@ impl<S: Service> Server<S> {
         let mut requests = Requests::default();
         let builder = builder(&self.timeouts, self.capacity.streams, requests.arrivals());
         let (service, min_ping) = (self.service.clone(), self.capacity.min_ping);
-        let kill = self.kill.clone();
+        let kill = self.kill.child_token();
         let header = self.timeouts.header;
         let reports = self.reports.clone();
         let (time_limit, arrivals) = (self.timeouts.answer, requests.arrivals());
@@ -336,7 +336,7 @@ impl<S: Service> Server<S> {
             let service = Answers::new(kept, service, next, Origin(from), identity);
             let (socket, outgoing) = gathering(socket);
             let incoming = Received::new(QuotaLimited::new(socket.clone(), requests.read_quota()));
-            let on_reset = reports.on_reset(from);
+            let on_reset = reports.on_reset(from, Arc::clone(&connection), kill.clone());
             let socket = TokioIo::new(PingLimited::new(join(incoming, socket), min_ping, on_reset));
             let mut served = pin!(builder.serve_connection_with_upgrades(socket, service));
             let mut events = events(&connection, header, &kill);

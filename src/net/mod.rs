@@ -19,7 +19,7 @@
 //! | `body_guard` | keeps a value until an answer's body has been sent |
 //! | `frames` | the framing of HTTP/2 |
 //! | `authority_fix` | removes an `:authority` that is no valid host |
-//! | `stream_resets` | counts and logs the HTTP/2 streams that this side resets |
+//! | `stream_resets` | counts, logs and limits the HTTP/2 streams that this side resets |
 //! | `explain_refusals` | adds a reason to the errors that hyper sends by itself |
 //! | `upgrade` | continues a connection with another protocol after HTTP |
 //! | `address_group` | address by which a client counts against limits |

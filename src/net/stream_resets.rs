@@ -1,4 +1,4 @@
-//! Counts and logs the HTTP/2 streams that this side resets.
+//! Counts and logs the HTTP/2 streams that this side resets, and limits those of a stranger.
 //!
 //! h2 resets the stream of a malformed request before any service sees it, and tells nobody. Only
 //! the frame on its way to the client shows it.
@@ -7,8 +7,19 @@ use std::{net::SocketAddr, sync::Arc};
 
 use prometheus_client::metrics::counter::Counter;
 use slog::{Logger, warn};
+use tokio_util::sync::CancellationToken;
 
-use super::throttle::{LOG_INTERVAL, Throttle};
+use super::{
+    connection::Connection,
+    throttle::{LOG_INTERVAL, Throttle},
+};
+
+/// Number of reset streams that ends a connection on which no request has identified its client.
+///
+/// h2 remembers a reset stream for five seconds, up to twice as many as may be open
+/// (`Connection::new` in its `src/proto/connection.rs`), and keeps that memory until the connection
+/// ends. That is about 11 MiB, and hyper has no setting for it.
+const MAX_STRANGER_RESETS: u32 = 256;
 
 /// Error code that only tells a client to stop sending, because it has its whole answer.
 const NO_ERROR: u32 = 0;
@@ -46,9 +57,22 @@ impl Reports {
     }
 
     /// Returns a function that reports a reset stream of a client, given its id and the error code.
-    pub(super) fn on_reset(&self, client: SocketAddr) -> impl FnMut(u32, u32) + use<> {
+    /// It cancels `kill` once a stranger has caused too many.
+    pub(super) fn on_reset(
+        &self,
+        client: SocketAddr,
+        connection: Arc<Connection>,
+        kill: CancellationToken,
+    ) -> impl FnMut(u32, u32) + use<> {
         let reports = self.clone();
-        move |stream, code| reports.stream_reset(client, stream, code)
+        let mut stranger_resets = 0;
+        move |stream, code| {
+            reports.stream_reset(client, stream, code);
+            stranger_resets += u32::from(!connection.tally().is_identified());
+            if stranger_resets == MAX_STRANGER_RESETS {
+                kill.cancel();
+            }
+        }
     }
 
     fn stream_reset(&self, client: SocketAddr, stream: u32, code: u32) {

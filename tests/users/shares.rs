@@ -1,6 +1,6 @@
 //! Tests that neither strangers nor a single client can take what other clients need.
 
-use std::time::Duration;
+use std::{io, time::Duration};
 
 use futures_util::{StreamExt as _, future::join_all, stream};
 use metastore::proto::etcdserverpb::{
@@ -187,14 +187,16 @@ async fn large_headers_of_strangers_count_against_their_own_budget() {
 }
 
 /// Sends PUTs over HTTP/2 that are refused, and whose bodies never come. Returns how many of them the
-/// member has reset instead of waiting for the body.
-async fn count_resets(member: &Member, requests: u32, token: Option<&str>) -> u32 {
+/// member has reset instead of waiting for the body, or an error if it ends the connection.
+async fn count_resets(member: &Member, requests: u32, token: Option<&str>) -> io::Result<u32> {
     // Types of frames, and their flags (RFC 9113, section 6).
     const HEADERS: u8 = 1;
     const RST_STREAM: u8 = 3;
     const END_STREAM: u8 = 0x1;
     const END_HEADERS: u8 = 0x4;
     let mut socket = send(member, "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await;
+    // Widens the connection's window by 16 MiB, or the answers would stall until their deadline.
+    socket.write_all(b"\0\0\x04\x08\0\0\0\0\0\x01\0\0\0").await?;
     let literal = |name: &str, value: &str| {
         [&[0, name.len() as u8], name.as_bytes(), &[value.len() as u8], value.as_bytes()].concat()
     };
@@ -210,20 +212,20 @@ async fn count_resets(member: &Member, requests: u32, token: Option<&str>) -> u3
         let stream = (2 * request + 1).to_be_bytes();
         let flags = END_HEADERS | if request == requests { END_STREAM } else { 0 };
         let frame = [&[0, 0, block.len() as u8, HEADERS, flags], &stream[..], &block].concat();
-        socket.write_all(&frame).await.expect("send a request");
+        socket.write_all(&frame).await?;
         loop {
             let mut head = [0; 9];
-            socket.read_exact(&mut head).await.expect("a frame");
+            socket.read_exact(&mut head).await?;
             let [high, middle, low, kind, flags, answered @ ..] = head;
             let mut payload = vec![0; u32::from_be_bytes([0, high, middle, low]) as usize];
-            socket.read_exact(&mut payload).await.expect("a payload");
+            socket.read_exact(&mut payload).await?;
             resets += u32::from(kind == RST_STREAM);
             if answered == stream && flags & END_STREAM != 0 {
                 break;
             }
         }
     }
-    resets
+    Ok(resets)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -231,9 +233,19 @@ async fn a_member_waits_for_few_bodies_of_a_stranger_s_refused_requests() {
     let member = Member::start().await;
     set_up(&member.channel).await;
     let token = log_in(&member.channel, ROOT).await.expect("a login");
-    assert_eq!(count_resets(&member, 100, Some(&token)).await, 0);
-    let resets = count_resets(&member, 100, None).await;
+    assert_eq!(count_resets(&member, 100, Some(&token)).await.expect("answers"), 0);
+    let resets = count_resets(&member, 100, None).await.expect("answers");
     assert!((30..50).contains(&resets), "{resets}");
+    member.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stranger_loses_its_connection_after_many_reset_streams() {
+    let member = Member::start().await;
+    set_up(&member.channel).await;
+    let resets = count_resets(&member, 300, None).await.expect("answers");
+    assert!((200..256).contains(&resets), "{resets}");
+    count_resets(&member, 1000, None).await.expect_err("the end of the connection");
     member.stop().await;
 }
 
