@@ -7,8 +7,8 @@
 //! * hyper closes an HTTP/1 connection when a body is dropped early
 //!   (`Conn::poll_drain_or_close_read` in `src/proto/h1/conn.rs`). The system resets a connection
 //!   that is closed with unread bytes, so the client loses the answer.
-//! * h2 resets the stream, and some clients then give up on it. h2 remembers 50 such streams, for a
-//!   second (`DEFAULT_RESET_STREAM_MAX` in `src/proto/mod.rs`). Each later frame for any other
+//! * h2 resets the stream, and some clients then give up on it. h2 remembers such a stream for five
+//!   seconds (`DEFAULT_RESET_STREAM_SECS` in `src/proto/mod.rs`). Each later frame for any other
 //!   reset stream counts as an error of this side (`Inner::recv_data` in
 //!   `src/proto/streams/streams.rs`). After a maximum number of them in the connection's life, h2
 //!   ends the connection with all its other requests. Each small frame for a remembered stream uses

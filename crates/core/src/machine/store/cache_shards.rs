@@ -108,7 +108,6 @@ impl CacheShards {
     fn with_sizes(shard_bytes: usize, metadata_slots: usize) -> Self {
         let shard = || Shard {
             known: Cache::with(
-                shard_bytes / (2 * ENTRY_BYTES),
                 shard_bytes as u64,
                 EntryBytes,
                 DefaultHashBuilder::default(),
