@@ -14,7 +14,6 @@ import (
 	"strconv"
 	"strings"
 	"syscall"
-	"testing"
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -32,18 +31,29 @@ const (
 	pause = 20 * time.Millisecond
 )
 
-// NewTestConfig returns the configuration that tests may change before they start a server.
-func NewTestConfig(testing.TB) *embed.Config {
-	return embed.NewConfig()
+// T is the part of testing.T that Kubernetes' own test contexts also have.
+type T interface {
+	Cleanup(func())
+	Error(args ...any)
+	Errorf(format string, args ...any)
+	Fail()
+	FailNow()
+	Failed() bool
+	Fatal(args ...any)
+	Helper()
+	Logf(format string, args ...any)
+	Name() string
+	TempDir() string
 }
 
-// RunEtcd starts a cluster, which stops with the test, and returns a client for it. The only
-// settings that it reads from the configuration are the certificates of the client port and the
-// interval of progress notifications.
-func RunEtcd(t testing.TB, config *embed.Config) *kubernetes.Client {
+// RunEtcd starts a cluster, which stops with the test, and returns a client for it. Of the settings
+// that the tweaks change, it reads only the certificates of the client port and the interval of
+// progress notifications.
+func RunEtcd(t T, tweaks ...func(*embed.Config)) *kubernetes.Client {
 	t.Helper()
-	if config == nil {
-		config = NewTestConfig(t)
+	config := embed.NewConfig()
+	for _, tweak := range tweaks {
+		tweak(config)
 	}
 	var secure *tls.Config
 	if !config.ClientTLSInfo.Empty() {
@@ -71,13 +81,13 @@ func RunEtcd(t testing.TB, config *embed.Config) *kubernetes.Client {
 
 // startCluster returns the client URLs of as many members as METASTORE_MEMBERS says, once
 // all of them serve.
-func startCluster(t testing.TB, config *embed.Config, secure *tls.Config) []string {
+func startCluster(t T, config *embed.Config, secure *tls.Config) []string {
 	t.Helper()
 	size := 1
 	if members := os.Getenv("METASTORE_MEMBERS"); members != "" {
 		var err error
 		if size, err = strconv.Atoi(members); err != nil {
-			t.Fatalf("METASTORE_MEMBERS is no number: %v", err)
+			t.Fatal("METASTORE_MEMBERS is no number:", err)
 		}
 	}
 	urls := freeURLs(t, 2*size)
@@ -105,7 +115,7 @@ func startCluster(t testing.TB, config *embed.Config, secure *tls.Config) []stri
 	for _, url := range clients {
 		for deadline := time.Now().Add(patience); !serves(url, secure); time.Sleep(pause) {
 			if time.Now().After(deadline) {
-				t.Fatalf("the member does not serve at %s", url)
+				t.Fatal("the member does not serve at", url)
 			}
 		}
 	}
@@ -114,7 +124,7 @@ func startCluster(t testing.TB, config *embed.Config, secure *tls.Config) []stri
 
 // startMember starts a member. The test fails if the member ends before the test, or does not
 // stop on SIGTERM after it.
-func startMember(t testing.TB, options []string) {
+func startMember(t T, options []string) {
 	t.Helper()
 	program := os.Getenv("METASTORE_PROGRAM")
 	if program == "" {
@@ -160,7 +170,7 @@ func serves(url string, secure *tls.Config) bool {
 }
 
 // freeURLs returns URLs of unused ports on this machine.
-func freeURLs(t testing.TB, count int) []string {
+func freeURLs(t T, count int) []string {
 	t.Helper()
 	var urls []string
 	for range count {
