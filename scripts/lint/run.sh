@@ -10,7 +10,7 @@ exempt_count=29
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/metastore/lint
 ruff_version=0.17.8
 mypy_version=2.5.0
-oxlint_version=1.99.0
+oxlint_version=1.101.0
 
 failed=0
 fail() {
@@ -94,7 +94,7 @@ lint_python() {
             "ruff==$ruff_version" "mypy==$mypy_version"
         touch "$tools/installed"
     fi
-    "$tools/bin/ruff" check --quiet --no-cache "$@" || fail "ruff has findings"
+    "$tools/bin/ruff" check --quiet --no-cache --target-version py315 "$@" || fail "ruff has findings"
     # mypy gets one file at a time, because it refuses two modules of the same name.
     for file in "$@"; do
         case $file in */tests/*) continue ;; esac

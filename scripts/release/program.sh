@@ -8,7 +8,7 @@ set -eu
 
 fail() { echo "release: $*" >&2; exit 1; }
 
-gcc=14.4.0
+gcc=16.2.0
 glibc=2.28
 [ "$(uname -sm)" = "Linux x86_64" ] || fail "releases are built on Linux for x86-64"
 mkdir -p "$1"

@@ -44,7 +44,7 @@ def image_setting(instruction: str) -> str:
 class Pod:
     """Pod with one container, which must never end by itself."""
 
-    def __init__(self, node: "Node", name: str, spec: Object) -> None:
+    def __init__(self, node: Node, name: str, spec: Object) -> None:
         self.node = node
         self.name = name
         self.spec = spec

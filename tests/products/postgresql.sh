@@ -2,7 +2,7 @@
 # Shared by the tests with PostgreSQL servers under Patroni. Needs common.sh.
 # shellcheck disable=SC2154,SC2034 # common.sh sets and reads these variables
 
-install patroni postgresql=17 python=3.12 pip
+install patroni postgresql=17 python=3.15 pip
 [ -x "$products/patroni/bin/patroni" ] ||
     pip install --quiet 'patroni[etcd3,psycopg3]==4.*' || not_run "Patroni cannot be installed"
 # Lets Patroni stop its server.

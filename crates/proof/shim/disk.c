@@ -40,7 +40,7 @@ enum {
     CALL_SYNC = 1 << 3,     /* fsync, fdatasync, sync_file_range */
     CALL_READ = 1 << 4,     /* read, pread, fread */
 };
-#define CALLS 5
+constexpr int CALLS = 5;
 
 /* Kinds of files. */
 enum {
@@ -67,7 +67,7 @@ struct page {
     _Atomic uint64_t total[CALLS]; /* all calls, by kind */
 };
 
-#define MAX_FILES 65536
+constexpr int MAX_FILES = 65536;
 
 static struct page *page;
 static char root[PATH_MAX];
@@ -76,11 +76,11 @@ static size_t root_length;
 static _Atomic unsigned char kinds[MAX_FILES];
 
 #define REAL(name)                                                             \
-    static __typeof__(&name) real;                                             \
+    static typeof(&name) real;                                             \
     if (!real)                                                                 \
-    real = (__typeof__(&name))dlsym(RTLD_NEXT, #name)
+    real = (typeof(&name))dlsym(RTLD_NEXT, #name)
 
-__attribute__((constructor)) static void begin(void) {
+[[gnu::constructor]] static void begin() {
     const char *dir = getenv("METASTORE_FAULTS_DIR");
     const char *file = getenv("METASTORE_FAULTS_PAGE");
     if (!dir || !file || strlen(dir) >= sizeof root)
@@ -88,7 +88,7 @@ __attribute__((constructor)) static void begin(void) {
     int fd = open(file, O_RDWR | O_CLOEXEC);
     if (fd < 0)
         return;
-    void *mapped = mmap(NULL, sizeof(struct page), PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0);
+    void *mapped = mmap(nullptr, sizeof(struct page), PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0);
     close(fd);
     if (mapped == MAP_FAILED)
         return;
@@ -99,17 +99,17 @@ __attribute__((constructor)) static void begin(void) {
 
 static unsigned kind_of_file(int fd) { return page && fd >= 0 && fd < MAX_FILES ? kinds[fd] : 0; }
 
-/* Returns the rest of a path that begins with the directory or with a descriptor in it, or NULL. */
+/* Returns the rest of a path that begins with the directory or with a descriptor in it, or nullptr. */
 static const char *rest_of(const char *path) {
     int fd, length;
     if (sscanf(path, "/proc/self/fd/%d%n", &fd, &length) == 1)
-        return kind_of_file(fd) ? path + length : NULL;
-    return strncmp(path, root, root_length) == 0 ? path + root_length : NULL;
+        return kind_of_file(fd) ? path + length : nullptr;
+    return strncmp(path, root, root_length) == 0 ? path + root_length : nullptr;
 }
 
 /* Returns the kind of a file; 0 when it is not below the directory. */
 static unsigned kind_of(const char *path) {
-    const char *rest = page && path ? rest_of(path) : NULL;
+    const char *rest = page && path ? rest_of(path) : nullptr;
     if (!rest || (*rest != '/' && *rest != '\0'))
         return 0;
     if (strstr(rest, "/snap"))
@@ -143,7 +143,7 @@ static void wait_out(uint64_t milliseconds) {
     atomic_fetch_add(&page->waiting, 1);
     for (uint64_t waited = 0; waited < milliseconds && page->action == ACTION_DELAY; waited += 10) {
         struct timespec ten = {0, 10 * 1000 * 1000};
-        nanosleep(&ten, NULL);
+        nanosleep(&ten, nullptr);
     }
     atomic_fetch_sub(&page->waiting, 1);
 }
