@@ -289,7 +289,7 @@ mod tests {
     ) -> Result<Option<String>, u16> {
         let mut request = Request::builder().method(method).uri("/a");
         for (name, value) in headers {
-            request = request.header(*name, *value);
+            request = request.header(*name, value.as_bytes());
         }
         let passed = access.check(&request.body(Body::empty()).expect("a request"));
         match passed.map_err(|refusal| refusal.status().as_u16())? {

@@ -150,13 +150,19 @@ async fn connections_without_a_complete_request_are_closed_for_new_ones() {
 
 #[tokio::test]
 async fn a_connection_that_ends_during_requests_frees_its_slot() {
-    let never = Router::new().route("/", get(std::future::pending::<&str>));
-    let (port, shutdown, server) = serve_at(never, 1, Timeouts::default());
+    let begun = CancellationToken::new();
+    let begin = begun.clone();
+    let never = get(async move || {
+        begin.cancel();
+        std::future::pending::<&str>().await
+    });
+    let (port, shutdown, server) =
+        serve_at(Router::new().route("/", never), 1, Timeouts::default());
     let mut socket = connect(port).await;
-    // HEADERS for a CONNECT request with an announced body. The server ends the connection at once.
-    let last = b"\0\0\x10\x01\x04\0\0\0\x03\x02\x07CONNECT\x01\x01h\x0f\x0d\x011";
-    let sent = [HTTP2_BEGINNING, &http2_get(1), last].concat();
-    socket.write_all(&sent).await.expect("sent");
+    socket.write_all(&[HTTP2_BEGINNING, &http2_get(1)].concat()).await.expect("sent");
+    time::timeout(TIMEOUT, begun.cancelled()).await.expect("the request begins");
+    // DATA on stream 0 is an error of the connection (RFC 9113, section 6.1), so the server ends it.
+    socket.write_all(&[0; 9]).await.expect("sent");
     let mut next = connect(port).await;
     next.write_all(b"GET /no HTTP/1.1\r\nhost: h\r\nconnection: close\r\n\r\n")
         .await
