@@ -29,7 +29,7 @@ use futures_util::future::BoxFuture;
 use hyper::body::{Frame, Incoming, SizeHint};
 use parking_lot::Mutex;
 use tokio::{
-    sync::{Notify, oneshot},
+    sync::{Notify, Semaphore, oneshot},
     time::{self, Instant},
 };
 use tokio_util::sync::CancellationToken;
@@ -42,6 +42,7 @@ use super::{
     identity::{Origin, TlsIdentity},
     requests::Arrivals,
     slots::Slot,
+    stream_resets::StrangerResets,
     upgrade::{Successor, Takeover},
 };
 
@@ -121,6 +122,8 @@ pub struct RequestCount {
     expendable: Arc<AtomicUsize>,
     /// Whether a request has come from a client that the service knows.
     is_identified: AtomicBool,
+    // A lock because the socket and the service share this. Both run in the connection's task.
+    stranger_resets: Mutex<StrangerResets>,
     state: OnceLock<Box<dyn Any + Send + Sync>>,
 }
 
@@ -136,17 +139,19 @@ impl RequestCount {
 
     /// Records that the connection belongs to a client that the service knows.
     pub fn mark_identified(&self) {
-        self.is_identified.store(true, Ordering::Relaxed);
+        if !self.is_identified.swap(true, Ordering::Relaxed) {
+            *self.stranger_resets.lock() = StrangerResets::default();
+        }
     }
 
-    /// Returns whether a request has come from a client that the service knows.
-    pub(crate) fn is_identified(&self) -> bool {
-        self.is_identified.load(Ordering::Relaxed)
+    /// Counts a stream that this side has reset. Returns `false` if a stranger has caused too many.
+    pub(super) fn add_reset(&self, budget: &Arc<Semaphore>) -> bool {
+        self.is_identified.load(Ordering::Relaxed) || self.stranger_resets.lock().add(budget)
     }
 
     /// Returns the number of expendable requests if no request has identified its client, and else 0.
     pub(crate) fn requests_of_stranger(&self) -> usize {
-        match self.is_identified() {
+        match self.is_identified.load(Ordering::Relaxed) {
             true => 0,
             false => self.expendable.load(Ordering::Relaxed),
         }

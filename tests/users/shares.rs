@@ -243,9 +243,10 @@ async fn a_member_waits_for_few_bodies_of_a_stranger_s_refused_requests() {
 async fn a_stranger_loses_its_connection_after_many_reset_streams() {
     let member = Member::start().await;
     set_up(&member.channel).await;
-    let resets = count_resets(&member, 300, None).await.expect("answers");
-    assert!((200..256).contains(&resets), "{resets}");
-    count_resets(&member, 1000, None).await.expect_err("the end of the connection");
+    // A client with an outdated token may open this many streams before it logs in again.
+    let resets = count_resets(&member, 2_000, None).await.expect("answers");
+    assert!(resets > 1_000, "{resets}");
+    count_resets(&member, 20_000, None).await.expect_err("the end of the connection");
     member.stop().await;
 }
 
