@@ -108,6 +108,23 @@ fn completions_and_manual_pages_cover_nested_commands() {
 }
 
 #[test]
+fn the_manual_describes_options_that_the_short_help_hides() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    run(&["man", "--dir", dir.path().to_str().expect("UTF-8")], &[]);
+    for (command, page, option) in [
+        (&["--help"][..], "metastore.1", "--slow-request"),
+        (&["put", "--help"], "metastore-put.1", "--cacert"),
+    ] {
+        let help = stdout(&run(command, &[]));
+        let mut lines = help.lines().map(str::trim).skip_while(|line| !line.starts_with(option));
+        let description = lines.nth(1).expect("the text of the option");
+        let page = std::fs::read_to_string(dir.path().join(page)).expect("a page");
+        let text = page.replace(r"\*(Aq", "'").replace('\\', "");
+        assert!(text.contains(description), "{option}: {description}");
+    }
+}
+
+#[test]
 fn snapshot_save_needs_either_a_file_or_a_directory() {
     for options in [&[][..], &["--keep=1"], &["a", "--keep=1"], &["a", "--dir=b"]] {
         let output = run(&[&["snapshot", "save"], options].concat(), &[]);
