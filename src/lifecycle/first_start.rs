@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 
 use super::{
-    Effect, Lifecycle, Lineage, Plan, Report, Survey, advice,
+    Effect, Lifecycle, Lineage, Plan, Presence, Report, Survey, advice,
     bootstrap::{Heard, Step},
     entries,
 };
@@ -256,7 +256,7 @@ impl Lifecycle {
                     let found = hello.member_id;
                     format!("{url} is member {found}, but --cluster says {id}: correct --cluster")
                 }
-                Some(Err(failure)) if failure.is_stranger => {
+                Some(Err(failure)) if failure.presence == Presence::Stranger => {
                     format!("member {id} at {url}: {}", failure.why)
                 }
                 // The founder has not started yet, or has stopped.

@@ -71,7 +71,7 @@ pub use healing::{Applicant, Damage, SetAsideCopy};
 pub use interface::{Effect, Event, Mark, Options, Plan, Replicated, Stored};
 pub use lineage::{Forks, Lineage};
 pub use listing::{IdSearch, Listing};
-pub use survey::{Report, Survey, Unanswered};
+pub use survey::{Presence, Report, Survey, Unanswered};
 
 use bootstrap::Bootstrap;
 use earlier_cluster::EarlierCluster;

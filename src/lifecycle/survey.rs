@@ -162,8 +162,19 @@ impl Report {
 pub struct Unanswered {
     /// Description of the failure.
     pub why: String,
-    /// Whether a member answered that has no protocol in common with this one.
-    pub is_stranger: bool,
+    /// Sign of life that came in place of the report.
+    pub presence: Presence,
+}
+
+/// State of the process at a URL that gave no report.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Presence {
+    /// Nothing shows that a member runs there.
+    Absent,
+    /// A process runs there, but one of the two does not accept the other's certificate.
+    Untrusted,
+    /// A member runs there that has no protocol in common with this one.
+    Stranger,
 }
 
 /// Answers to one round of questions, by URL.
@@ -192,6 +203,14 @@ impl Survey {
     /// Returns the report from a URL, if it comes from a member of a cluster that could be joined.
     pub(super) fn running_at(&self, url: &str) -> Option<&Report> {
         self.answer(url)?.ok().filter(|report| report.hello.cluster_id != 0 && !report.is_etcd())
+    }
+
+    /// Returns a URL of a member at which a process runs but gave no report, with the reason.
+    pub(super) fn hidden(&self, member: &Member) -> Option<(String, &str)> {
+        member.peer_urls().into_iter().find_map(|url| {
+            let failure = self.answer(&url)?.err()?;
+            (failure.presence != Presence::Absent).then_some((url, failure.why.as_str()))
+        })
     }
 
     /// Returns the reports of the members of this cluster, or of any cluster.

@@ -11,7 +11,7 @@
 use std::{
     collections::HashMap,
     error::Error,
-    fmt,
+    fmt, iter,
     net::SocketAddr,
     sync::{Arc, Weak},
     time::Duration,
@@ -91,6 +91,8 @@ pub enum CallError {
         /// Explanation from the peer.
         why: String,
     },
+    /// A process answered a hello with TLS, but one of the two does not accept the other's certificate.
+    Untrusted(String),
     /// The call was sent, at least in part, but got no usable answer.
     Failed(String),
 }
@@ -103,7 +105,7 @@ impl fmt::Display for CallError {
             Self::Outdated(known) => write!(f, "this member is known to have had {known}"),
             Self::Refused { why, .. } if self.is_stranger() => f.write_str(why),
             Self::Refused { status, why, .. } => write!(f, "refused with {status}: {why}"),
-            Self::Failed(why) => f.write_str(why),
+            Self::Untrusted(why) | Self::Failed(why) => f.write_str(why),
         }
     }
 }
@@ -208,7 +210,7 @@ impl PeerClient {
     /// # Errors
     /// Fails if no usable answer arrives within two seconds.
     pub async fn hello(&self, url: &str) -> Result<FoundingHello, CallError> {
-        answer(self.hello_request(url), None).await
+        hello_answer(self.hello_request(url)).await
     }
 
     /// Returns a request that closes its connection. A hello asks who is at a URL now, and is repeated
@@ -225,7 +227,7 @@ impl PeerClient {
     pub async fn hello_from(&self, url: &str, own: &Directory) -> Result<FoundingHello, CallError> {
         let request = self.hello_request(url).header(CLUSTER, own.identity().cluster_id);
         let request = request.header(headers::FROM, own.identity().member_id);
-        answer(headers::with_urls(request, own.announced_urls()), None).await
+        hello_answer(headers::with_urls(request, own.announced_urls())).await
     }
 
     /// Returns the cluster of the peer, if that is a real etcd and answers within two seconds.
@@ -375,6 +377,35 @@ pub(super) async fn answer<M: prost::Message + Default>(
     own_cluster: Option<u64>,
 ) -> Result<M, CallError> {
     let response = request.send().await.map_err(|error| call_error(&error))?;
+    decode(response, own_cluster).await
+}
+
+/// Sends a hello, and tells a peer that a certificate hides from one that is down.
+async fn hello_answer(request: RequestBuilder) -> Result<FoundingHello, CallError> {
+    let response = request.send().await.map_err(|error| match is_distrust(&error) {
+        true => CallError::Untrusted(causes(&error)),
+        false => call_error(&error),
+    })?;
+    decode(response, None).await
+}
+
+/// Returns whether a certificate has failed a request on a new connection.
+///
+/// A peer checks addresses and revocations after the handshake, and then closes without an alert. A
+/// proxy in front of a dead peer closes too, but before the handshake has ended.
+fn is_distrust(error: &reqwest::Error) -> bool {
+    let mut sources = iter::successors(error.source(), |cause| Error::source(*cause));
+    let has_tls_error =
+        sources.any(|cause| cause.downcast_ref().and_then(tls::tls_error).is_some());
+    let has_tls = error.url().is_some_and(|url| url.scheme() == "https");
+    has_tls_error || (has_tls && !error.is_connect() && !error.is_timeout())
+}
+
+/// Returns the message in a response, or the refusal.
+async fn decode<M: prost::Message + Default>(
+    response: Response,
+    own_cluster: Option<u64>,
+) -> Result<M, CallError> {
     understood(&response)?;
     if response.status() != StatusCode::OK {
         return Err(refusal(response, own_cluster).await);

@@ -11,7 +11,7 @@ use metastore::{
 use super::{
     admission::applicant,
     disk::{Data, Disk},
-    world::{World, listed, url},
+    world::{Partition, World, listed, url},
 };
 
 /// Number of rounds in which every doubt ends or begins, and every start gets as far as it can.
@@ -97,9 +97,11 @@ impl World {
         let is_possible = match action {
             Action::Stop => return self.machines[at].process.take().is_some(),
             Action::Cut => {
-                match self.has_one_way_cuts {
-                    true => self.machines[at].is_firewalled ^= true,
-                    false => self.machines[at].is_cut_off ^= true,
+                match self.partition {
+                    Partition::Firewall => self.machines[at].is_firewalled ^= true,
+                    Partition::Network | Partition::Certificates => {
+                        self.machines[at].is_cut_off ^= true
+                    }
                 }
                 return true;
             }

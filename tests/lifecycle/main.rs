@@ -7,6 +7,7 @@
 mod actions;
 mod admission;
 mod beside_etcd;
+mod certificates;
 mod changed_flags;
 mod disk;
 mod healing;
@@ -32,7 +33,7 @@ use std::{
 use metastore::proto::{Member, Members};
 
 use actions::Action;
-use world::World;
+use world::{Partition, World};
 
 /// Machines, founders, and whether all founders must agree.
 type Shape = (usize, usize, bool);
@@ -176,7 +177,7 @@ fn explore_all(shapes: &[Shape], make: fn(Shape) -> World) {
 fn explore_beginnings(shape: Shape, empty: World) {
     let depth = setting("LIFECYCLE_DEPTH", 2);
     // A firewall exists only after a cut. The tests with partitions have all other orders.
-    let required = empty.has_one_way_cuts.then_some(Action::Cut);
+    let required = (empty.partition == Partition::Firewall).then_some(Action::Cut);
     for (number, world) in beginnings(empty).iter().enumerate() {
         let checked = traced(|trace| {
             trace.borrow_mut().push(format!("beginning {number} of {shape:?}"));

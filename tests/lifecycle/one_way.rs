@@ -12,7 +12,7 @@ use super::{
     actions::Action,
     empty, explore_all, grown, healing,
     walks::walk_all,
-    world::{World, listed, machine_at, url},
+    world::{Partition, World, listed, machine_at, url},
 };
 
 /// Returns each grown cluster with each of its members forced, and all others stopped.
@@ -53,7 +53,7 @@ fn serving(world: &World) -> Vec<usize> {
 
 /// Makes each cut in a world a firewall instead of a partition.
 pub fn with_firewalls(mut world: World) -> World {
-    world.has_one_way_cuts = true;
+    world.partition = Partition::Firewall;
     world
 }
 

@@ -238,7 +238,8 @@ impl World {
         }
     }
 
-    /// Stops the side of the copy `own`, or everyone if it is alone, and forces it.
+    /// Stops the side of the copy `own` and the processes that it cannot ask, or everyone if it is
+    /// alone, and forces it.
     fn force_without_allies(&mut self, at: usize, own: &Data) {
         for other in self.all() {
             // A founder that has agreed to this cluster founds it as soon as the copy answers.
@@ -247,7 +248,7 @@ impl World {
                 Some(data) => Self::are_allies(own, data),
                 None => agreed.map(machine::cluster_id) == Some(own.identity.cluster_id),
             };
-            if is_ally || own.members().members.len() == 1 {
+            if is_ally || self.distrusts(at, other) || own.members().members.len() == 1 {
                 self.machines[other].process = None;
             }
         }

@@ -10,8 +10,8 @@ use std::{
 use metastore::{
     config::ClusterEntry,
     lifecycle::{
-        Admissions, Damage, Effect, Event, Lifecycle, Options, Plan, Report, SetAsideCopy, Stored,
-        Survey, Unanswered, forced_members,
+        Admissions, Damage, Effect, Event, Lifecycle, Options, Plan, Presence, Report,
+        SetAsideCopy, Stored, Survey, Unanswered, forced_members,
     },
     machine,
     proto::{Alarms, Identity, Member, Members},
@@ -95,6 +95,17 @@ impl Machine {
     }
 }
 
+/// Cause that keeps the two sides of a cut apart.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Partition {
+    /// Nothing gets through.
+    Network,
+    /// The calls of one side get through.
+    Firewall,
+    /// Each side refuses the certificates of the other, and so notices its processes.
+    Certificates,
+}
+
 #[derive(Debug, Clone)]
 pub struct World {
     pub machines: Vec<Machine>,
@@ -120,8 +131,7 @@ pub struct World {
     pub replacement_limit: usize,
     /// Number of surveys for which a process awaits callers. With 0, every caller may be too late.
     pub caller_wait: u32,
-    /// Whether a partition is a firewall, which lets the calls of one side through.
-    pub has_one_way_cuts: bool,
+    pub partition: Partition,
     /// Whether operators change `--auto-replace` and `--initial-cluster-state` on single machines.
     pub has_mixed_flags: bool,
     pub now: Duration,
@@ -186,7 +196,7 @@ impl World {
             identities: BTreeSet::new(),
             replacement_limit: usize::MAX,
             caller_wait: 0,
-            has_one_way_cuts: false,
+            partition: Partition::Network,
             has_mixed_flags: false,
             now: Duration::ZERO,
             serial: 100,
@@ -226,6 +236,13 @@ impl World {
         let to = &self.machines[to];
         let is_open = from.is_cut_off == to.is_cut_off && (from.is_firewalled || !to.is_firewalled);
         is_open && from.process.is_some() && to.process.is_some()
+    }
+
+    /// Returns whether only a certificate keeps one machine from a process on the other.
+    pub fn distrusts(&self, from: usize, to: usize) -> bool {
+        let to = &self.machines[to];
+        let is_cut = self.machines[from].is_cut_off != to.is_cut_off;
+        self.partition == Partition::Certificates && is_cut && to.process.is_some()
     }
 
     fn reaches_etcd(&self, from: usize, to: usize) -> bool {
@@ -323,7 +340,9 @@ impl World {
         let runs = self.process_mut(at).runs;
         let caller = self.data(at).filter(|_| runs).map(|data| data.identity.cluster_id);
         let peer = machine_at(&peer_url);
-        let mut answer = Err(Unanswered { why: "down".to_owned(), is_stranger: false });
+        let presence =
+            if self.distrusts(at, peer) { Presence::Untrusted } else { Presence::Absent };
+        let mut answer = Err(Unanswered { why: "no report".to_owned(), presence });
         if self.reaches_etcd(at, peer) {
             answer = Ok(Report::of_etcd(&peer_url, self.imported.clone()));
         } else if self.reaches(at, peer) {

@@ -109,6 +109,7 @@ enum Check {
     ChangedFlags,
     OneWay,
     OverlappingForces,
+    Certificates,
     Listings,
     ReusedMachines,
     Healing,
@@ -129,7 +130,7 @@ enum Check {
 }
 
 impl Check {
-    const ALL: [Self; 24] = [
+    const ALL: [Self; 25] = [
         Self::Simulator,
         Self::Lifecycle,
         Self::OlderCopies,
@@ -137,6 +138,7 @@ impl Check {
         Self::ChangedFlags,
         Self::OneWay,
         Self::OverlappingForces,
+        Self::Certificates,
         Self::Listings,
         Self::ReusedMachines,
         Self::Healing,
@@ -166,6 +168,7 @@ impl Check {
             Self::ChangedFlags => "lifecycle::changed_flags::",
             Self::OneWay => "lifecycle::one_way::a_forced_side_",
             Self::OverlappingForces => "lifecycle::overlapping_forces::one_force_keeps",
+            Self::Certificates => "lifecycle::certificates::a_force_",
             Self::Listings => "lifecycle::listings::",
             Self::ReusedMachines => "lifecycle::reused_machines::",
             Self::Healing => "lifecycle::healing::",
@@ -195,6 +198,7 @@ impl Check {
             Self::ChangedFlags => "changed_flags",
             Self::OneWay => "one_way",
             Self::OverlappingForces => "overlapping_forces",
+            Self::Certificates => "certificates",
             Self::Listings => "listings",
             Self::ReusedMachines => "reused_machines",
             Self::Healing => "healing",
@@ -248,6 +252,7 @@ impl Check {
             Mutant::FoundBesideOtherId => Self::ChangedFlags,
             Mutant::NotifyWithoutQuorum | Mutant::NameNoRival => Self::OneWay,
             Mutant::OvertakeLowerClaim => Self::OverlappingForces,
+            Mutant::ForceBesideHiddenMajority => Self::Certificates,
             Mutant::TakeIdFromLeftover
             | Mutant::TakeIdFromOlderList
             | Mutant::TakeIdFromStranger => Self::Listings,

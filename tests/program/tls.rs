@@ -4,6 +4,7 @@ mod changing;
 mod clients;
 mod curl;
 mod files;
+mod forcing;
 mod host_names;
 mod lapses;
 mod peers;

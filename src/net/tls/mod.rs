@@ -46,4 +46,5 @@ pub use reasons::explain;
 pub(crate) use acceptor::{Accepted, HANDSHAKE_RECORD};
 pub(crate) use connector::Connector;
 pub(crate) use lapse::Lapse;
+pub(crate) use reasons::tls_error;
 pub(crate) use socket::Socket;

@@ -12,9 +12,14 @@ pub fn explain(error: &io::Error) -> Option<String> {
     if error.kind() == io::ErrorKind::UnexpectedEof {
         return Some("unexpected EOF".to_owned());
     }
+    tls_error(error).map(text).or_else(|| explain(error.get_ref()?.downcast_ref()?))
+}
+
+/// Returns the error of rustls inside of an I/O error.
+pub(crate) fn tls_error(error: &io::Error) -> Option<&Error> {
     let cause = error.get_ref()?;
     // hyper-rustls wraps the error of a handshake in a second `io::Error`.
-    cause.downcast_ref::<Error>().map(text).or_else(|| explain(cause.downcast_ref()?))
+    cause.downcast_ref().or_else(|| tls_error(cause.downcast_ref()?))
 }
 
 /// Returns the text of an error of rustls.

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::{
     config::is_https,
     error::Fatal,
-    lifecycle::{Effect, Event, Lifecycle, Report, Survey, Unanswered},
+    lifecycle::{Effect, Event, Lifecycle, Presence, Report, Survey, Unanswered},
     node::{Parts, handle::Running, replacement},
     proto::{FoundingHello, FoundingRecord, JoinRequest},
     transport::CallError,
@@ -187,10 +187,7 @@ impl Surveyor {
         };
         let answer = timeout(time_limit, question).await;
         let answer = answer.unwrap_or_else(|_| Err(CallError::Failed("no answer".to_owned())));
-        answer.map_err(|error| Unanswered {
-            why: error.to_string(),
-            is_stranger: error.is_stranger(),
-        })
+        answer.map_err(|error| Unanswered { why: error.to_string(), presence: presence(&error) })
     }
 
     /// Asks for a report. A running member introduces itself, so that a rival can ask back.
@@ -220,6 +217,16 @@ impl Surveyor {
             answer.is_ok_and(|hello| hello.member_id == id).then_some(id)
         });
         join_all(questions).await.into_iter().flatten().collect()
+    }
+}
+
+/// Returns what a failed hello shows of the process at its URL.
+fn presence(error: &CallError) -> Presence {
+    match error {
+        _ if error.is_stranger() => Presence::Stranger,
+        // A port with TLS answers a plain request with 400.
+        CallError::Untrusted(_) | CallError::Refused { status: 400, .. } => Presence::Untrusted,
+        _ => Presence::Absent,
     }
 }
 
