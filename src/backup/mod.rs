@@ -82,21 +82,34 @@ impl Source {
 
     /// Creates the data directory of a new cluster with one member and the state of a moment, or the
     /// latest. Unless `bump` is 0, it is added to the last revision that the cluster is known to have
-    /// had, and the history is compacted there.
+    /// had, and the history is compacted there. `open` lists the archive, once no member can start
+    /// empty in that directory.
     ///
     /// # Errors
     /// When the archive lacks the moment or an object, or the directory cannot be made. Nothing is
     /// left behind then.
     pub fn restore(
+        open: impl FnOnce() -> Result<Self, Fatal>,
+        to: Option<Moment>,
+        member: &NewMember,
+        bump: u64,
+    ) -> Result<Report, Fatal> {
+        let root = member.root()?;
+        node::create_complete(&root, |partial| open()?.restore_in(partial, &root, to, member, bump))
+    }
+
+    /// Fills the directory `partial`, which then becomes `root`.
+    fn restore_in(
         &self,
+        partial: &Path,
+        root: &Path,
         to: Option<Moment>,
         member: &NewMember,
         bump: u64,
     ) -> Result<Report, Fatal> {
         let rebuild = Rebuild::plan(self, to, Purpose::Restore)?;
-        let root = member.root()?;
         let (identity, (replayed, revision)) = node::found_on_files(
-            &root,
+            partial,
             member.id,
             &member.peer_url,
             |dir| rebuild.download(dir),
@@ -187,9 +200,8 @@ fn rehearse(
         examine(&machine)?;
         machine.leave_cluster(None).map(|()| replayed)
     };
-    let root = dir.path().join("1");
     let download = |dir: &Path| rebuild.download(dir);
-    Ok(node::found_on_files(&root, 1, node::REHEARSAL_URL, download, fill)?.1)
+    Ok(node::found_on_files(dir.path(), 1, node::REHEARSAL_URL, download, fill)?.1)
 }
 
 fn moment(Replayed { position, .. }: &Replayed) -> String {

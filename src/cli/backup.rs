@@ -219,7 +219,8 @@ impl BackupCommand {
             }
             Self::Restore(RestoreMomentArgs { moment, member, bump_revision }) => {
                 let member = member.into_member()?;
-                let report = moment.open()?.restore(moment.to.0, &member, bump_revision)?;
+                let report =
+                    Source::restore(|| moment.open(), moment.to.0, &member, bump_revision)?;
                 (moment.archive, vec![report])
             }
             Self::Verify(RehearsalArgs { moment, temp_dir }) => {

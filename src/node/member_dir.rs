@@ -37,8 +37,10 @@ use rustix::{
 };
 
 use super::{
-    data_dir::read_prepared_log, etcd_member::stored_member_id, markers::Marker,
-    start::restored::create_complete,
+    data_dir::read_prepared_log,
+    etcd_member::stored_member_id,
+    markers::Marker,
+    start::restored::{create_complete, remove_on_failure},
 };
 use crate::{
     config::{ClusterEntry, MEMBER, member_data},
@@ -396,7 +398,8 @@ impl MemberDir {
     }
 
     /// Has `make` fill a directory, and makes that the data of a new member. The `--data-dir` may
-    /// exist, and may hold other people's files. A failure leaves nothing new behind.
+    /// exist, and may hold other people's files. A failure leaves nothing new behind, because installers
+    /// would take an empty `member` for a member that has joined.
     ///
     /// # Errors
     /// When the directory holds a member, when the disk fails, and any error of `make`.
@@ -408,16 +411,13 @@ impl MemberDir {
             let remedy = format!("name another --data-dir, or move {} away", place.display());
             return Err(Fatal::new(what, remedy));
         }
-        // Installers would take an empty `member` for a member that has joined.
-        remove_on_failure(&[self.member()], || {
-            create_complete(&self.data(), |dir| {
-                // The stand-ins come first, or an etcd would found an empty store after a kill.
-                remove_on_failure(&self.stand_in_paths(), || {
-                    self.create_empty_stand_ins()?;
-                    let made = make(dir)?;
-                    self.keep_etcd_out()?;
-                    Ok(made)
-                })
+        create_complete(&self.data(), |dir| {
+            // The stand-ins come first, or an etcd would found an empty store after a kill.
+            remove_on_failure(&self.stand_in_paths(), || {
+                self.create_empty_stand_ins()?;
+                let made = make(dir)?;
+                self.keep_etcd_out()?;
+                Ok(made)
             })
         })
     }
@@ -473,21 +473,6 @@ impl MemberDir {
     fn unreadable(&self, cause: io::Error) -> Fatal {
         Fatal::storage(format!("read {}", self.root.display()), cause)
     }
-}
-
-/// Runs work that creates these directories. If it fails, removes those of them and of their parents
-/// that are new and empty.
-fn remove_on_failure<T>(
-    dirs: &[PathBuf],
-    work: impl FnOnce() -> Result<T, Fatal>,
-) -> Result<T, Fatal> {
-    let ancestors = dirs.iter().flat_map(|dir| dir.ancestors());
-    let missing: Vec<_> = ancestors.filter(|dir| !dir.exists()).collect();
-    work().inspect_err(|_| {
-        for dir in missing {
-            let _not_empty = fs::remove_dir(dir);
-        }
-    })
 }
 
 fn is_filled(dir: &Path) -> bool {

@@ -24,6 +24,9 @@ use crate::{
 
 use wal::Wal;
 
+/// Path of etcd's database in its data directory.
+const DATABASE: &str = "member/snap/db";
+
 /// Remedy for files that etcd did not close. etcd 3.4 stores its log position only with a key.
 const STOP_CLEANLY: &str =
     "start the etcd cluster, put any key, stop it with SIGTERM, and import again";
@@ -68,12 +71,15 @@ impl Import {
             let what = format!("--data-dir {} lies among etcd's files", self.data_dir.display());
             return Err(Fatal::new(what, "name a directory outside of `member`"));
         }
-        let source = EtcdDir::open(&self.source, self.wal_dir.as_deref())?;
-        let (members, Imported { revision, keys, leases, .. }, alarms) =
-            MemberDir::new(&self.data_dir)?.create(|dir| source.import_to(dir))?;
+        let lock = lock_database(&self.source)?;
+        let (own_id, (members, imported, alarms)) =
+            MemberDir::new(&self.data_dir)?.create(|dir| {
+                let source = EtcdDir::read(&self.source, self.wal_dir.as_deref(), lock)?;
+                Ok((source.wal.owner.member_id, source.import_to(dir)?))
+            })?;
+        let Imported { revision, keys, leases, .. } = imported;
         let names: Vec<_> = members.members.iter().map(|member| member.name.as_str()).collect();
         let dir = self.data_dir.display();
-        let own_id = source.wal.owner.member_id;
         let own_name = machine::member(&members, own_id).map_or("", |own| &own.name);
         let json = json!({
             "source": self.source.to_string_lossy(), "data_dir": dir.to_string(),
@@ -121,6 +127,19 @@ fn remedy_without_log(database: &Path) -> String {
     )
 }
 
+/// Opens the database in a data directory of etcd, and locks it against a start of etcd.
+fn lock_database(root: &Path) -> Result<File, Fatal> {
+    let database = root.join(DATABASE);
+    let lock = File::open(&database).map_err(|cause| {
+        let what = format!("cannot open {}: {cause}", database.display());
+        Fatal::new(what, "name etcd's --data-dir, as a user who may read it")
+    })?;
+    flock(&lock, FlockOperation::NonBlockingLockShared).map_err(|cause| {
+        Fatal::new(format!("cannot lock {}: {cause}", database.display()), "stop etcd first")
+    })?;
+    Ok(lock)
+}
+
 /// Data directory of etcd, locked against a start of etcd.
 #[derive(Debug)]
 pub struct EtcdDir {
@@ -136,14 +155,11 @@ impl EtcdDir {
     /// # Errors
     /// Fails if the files are missing, damaged, or in use.
     pub fn open(root: &Path, wal_dir: Option<&Path>) -> Result<Self, Fatal> {
-        let database = root.join("member/snap/db");
-        let lock = File::open(&database).map_err(|cause| {
-            let what = format!("cannot open {}: {cause}", database.display());
-            Fatal::new(what, "name etcd's --data-dir, as a user who may read it")
-        })?;
-        flock(&lock, FlockOperation::NonBlockingLockShared).map_err(|cause| {
-            Fatal::new(format!("cannot lock {}: {cause}", database.display()), "stop etcd first")
-        })?;
+        Self::read(root, wal_dir, lock_database(root)?)
+    }
+
+    fn read(root: &Path, wal_dir: Option<&Path>, lock: File) -> Result<Self, Fatal> {
+        let database = root.join(DATABASE);
         let wal_dir = wal_dir.map_or_else(|| root.join("member/wal"), Path::to_owned);
         let wal = Wal::read(&wal_dir).map_err(|cause| {
             let what = format!("cannot read etcd's log in {}: {cause}", wal_dir.display());

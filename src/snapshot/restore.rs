@@ -9,7 +9,10 @@ use crate::{
     error::Fatal,
     machine::{Contents, Imported, ObsoleteRecords, Revisions},
     node::{self, NewMember},
-    storage::bolt::{Trailer, trailing_sha256},
+    storage::{
+        bolt::{Trailer, trailing_sha256},
+        rocks::RocksEngine,
+    },
 };
 
 /// Options of a restore.
@@ -47,22 +50,10 @@ impl Restore {
                 "give both, or neither",
             ));
         }
-        if !self.skip_hash_check {
-            check_hash(&self.file)?;
-        }
-        let root = member.root()?;
-        let (reader, contents) = contents(&self.file)?;
-        let (identity, imported) =
-            node::found_restored(&root, self.id, &member.peer_url, |engine| {
-                import(
-                    &self.file,
-                    engine,
-                    &reader,
-                    &contents,
-                    self.revisions,
-                    ObsoleteRecords::Count,
-                )
-            })?;
+        let fill =
+            |engine: &_| check_and_import(&self.file, self.skip_hash_check, self.revisions, engine);
+        let (identity, (contents, imported)) =
+            node::found_restored(&member.root()?, self.id, &member.peer_url, fill)?;
         Ok(member.with_start(self.report(&contents, identity.cluster_id, imported)))
     }
 
@@ -93,8 +84,23 @@ impl Restore {
     }
 }
 
+/// Checks a snapshot file, and fills an empty state database from it.
+pub(super) fn check_and_import(
+    file: &Path,
+    skip_hash_check: bool,
+    revisions: Revisions,
+    engine: &RocksEngine,
+) -> Result<(Contents, Imported), Fatal> {
+    if !skip_hash_check {
+        check_hash(file)?;
+    }
+    let (reader, contents) = contents(file)?;
+    let imported = import(file, engine, &reader, &contents, revisions, ObsoleteRecords::Count)?;
+    Ok((contents, imported))
+}
+
 /// Refuses a file without the right checksum at its end.
-pub(super) fn check_hash(path: &Path) -> Result<(), Fatal> {
+fn check_hash(path: &Path) -> Result<(), Fatal> {
     let file = path.display();
     match trailing_sha256(path).map_err(|error| failed("read", path, error.into()))? {
         Trailer::Right => Ok(()),

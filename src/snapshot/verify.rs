@@ -4,10 +4,10 @@ use std::path::PathBuf;
 
 use serde_json::json;
 
-use super::{Report, check_file, contents, import, restore::check_hash};
+use super::{Report, check_file, restore::check_and_import};
 use crate::{
     error::Fatal,
-    machine::{Imported, ObsoleteRecords, Revisions, StateMachine},
+    machine::{Imported, Revisions, StateMachine},
     node,
     proto::etcdserverpb::RangeRequest,
     scratch,
@@ -33,21 +33,11 @@ impl Verify {
     pub fn run(self) -> Result<Report, Fatal> {
         check_file(&self.file)?;
         let dir = scratch::directory("metastore-verify-", self.temp_dir)?;
-        if !self.skip_hash_check {
-            check_hash(&self.file)?;
-        }
-        let (reader, contents) = contents(&self.file)?;
         let unchanged = Revisions { bump: 0, mark_compacted: false };
         let (_, imported) =
             node::found_restored(&dir.path().join("1"), 1, node::REHEARSAL_URL, |engine| {
-                let imported = import(
-                    &self.file,
-                    engine,
-                    &reader,
-                    &contents,
-                    unchanged,
-                    ObsoleteRecords::Count,
-                )?;
+                let (_, imported) =
+                    check_and_import(&self.file, self.skip_hash_check, unchanged, engine)?;
                 compare(engine, &imported).map(|()| imported)
             })?;
         let (file, Imported { revision, keys, leases, .. }) = (self.file.display(), imported);

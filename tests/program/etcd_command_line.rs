@@ -22,6 +22,7 @@ mod own_layout;
 mod pages;
 mod root_password;
 mod site;
+mod slow_sources;
 
 use std::{
     fs,

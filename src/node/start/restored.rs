@@ -33,42 +33,42 @@ pub fn found_restored<T, E: From<Fatal>>(
     peer_url: &str,
     fill: impl FnOnce(&RocksEngine) -> Result<T, E>,
 ) -> Result<(Identity, T), E> {
-    found_on_files(root, id, peer_url, |_| Ok(()), |engine, ()| fill(engine))
+    create_complete(root, |dir| {
+        found_on_files(dir, id, peer_url, |_| Ok(()), |engine, ()| fill(engine))
+    })
 }
 
-/// Like [`found_restored`]. First lets `place` create the directory of the state database, with the
-/// files of a checkpoint. Its result goes to `fill`.
+/// Like [`found_restored`], but in the empty directory `dir` itself. First lets `place` create the
+/// directory of the state database, with the files of a checkpoint. Its result goes to `fill`.
 ///
 /// # Errors
-/// As [`found_restored`], and any error of `place`.
+/// When the disk fails, and any error of `place` or `fill`.
 pub fn found_on_files<P, T, E: From<Fatal>>(
-    root: &Path,
+    dir: &Path,
     id: u64,
     peer_url: &str,
     place: impl FnOnce(&Path) -> Result<P, E>,
     fill: impl FnOnce(&RocksEngine, P) -> Result<T, E>,
 ) -> Result<(Identity, T), E> {
-    create_complete(root, |dir| {
-        let data_dir = DataDir::open(dir.to_owned())?;
-        let raft = data_dir.open_raft()?;
-        let incarnation = rand::random_range(1..u64::MAX);
-        raftlog::store_incarnation(&raft, incarnation)?;
-        let founder = Founder { id, peer_url: peer_url.to_owned(), incarnation };
-        let record = FoundingRecord { founders: vec![founder] };
-        // The record is not stored as prepared: peers take that for the sign of a founding without data.
-        Marker::LISTED_URL.replace(dir, peer_url)?;
+    let data_dir = DataDir::open(dir.to_owned())?;
+    let raft = data_dir.open_raft()?;
+    let incarnation = rand::random_range(1..u64::MAX);
+    raftlog::store_incarnation(&raft, incarnation)?;
+    let founder = Founder { id, peer_url: peer_url.to_owned(), incarnation };
+    let record = FoundingRecord { founders: vec![founder] };
+    // The record is not stored as prepared: peers take that for the sign of a founding without data.
+    Marker::LISTED_URL.replace(dir, peer_url)?;
 
-        let name = raftlog::state_dir(FOUNDING_POSITION.index);
-        let placed = place(&dir.join(&name))?;
-        let engine = data_dir.create_state(&name)?;
-        let filled = fill(&engine, placed)?;
-        StateMachine::bootstrap(&engine, &record)?;
-        drop(engine);
-        let cluster_id = machine::cluster_id(&record);
-        let identity = Identity { cluster_id, member_id: id, incarnation };
-        found_log(&data_dir, &raft, &identity, &name)?;
-        Ok((identity, filled))
-    })
+    let name = raftlog::state_dir(FOUNDING_POSITION.index);
+    let placed = place(&dir.join(&name))?;
+    let engine = data_dir.create_state(&name)?;
+    let filled = fill(&engine, placed)?;
+    StateMachine::bootstrap(&engine, &record)?;
+    drop(engine);
+    let cluster_id = machine::cluster_id(&record);
+    let identity = Identity { cluster_id, member_id: id, incarnation };
+    found_log(&data_dir, &raft, &identity, &name)?;
+    Ok((identity, filled))
 }
 
 /// Begins the log on the state `name`, with a watermark. Without one, a start would take a lost or
@@ -87,6 +87,9 @@ fn found_log(
 
 /// Has `make` fill a directory beside `root`, and moves that to `root` once it is complete.
 ///
+/// That directory keeps a member from starting empty, also after a kill. So all slow work belongs in
+/// `make`, even the checks of the source. A failure removes the parents that it has created, too.
+///
 /// # Errors
 /// As [`found_restored`].
 pub fn create_complete<T, E: From<Fatal>>(
@@ -102,10 +105,27 @@ pub fn create_complete<T, E: From<Fatal>>(
         let what = format!("the data directory {} exists already", root.display());
         return Err(Fatal::new(what, "name another --data-dir, or move it away").into());
     }
-    let making = PartialDir::begin(root)?;
-    let made = make(&making.path)?;
-    making.finish(root)?;
-    Ok(made)
+    remove_on_failure(root.parent().as_slice(), || {
+        let making = PartialDir::begin(root)?;
+        let made = make(&making.path)?;
+        making.finish(root)?;
+        Ok(made)
+    })
+}
+
+/// Runs work that creates these directories. If it fails, removes those of them and of their parents
+/// that are new and empty.
+pub(in crate::node) fn remove_on_failure<T, E>(
+    dirs: &[impl AsRef<Path>],
+    work: impl FnOnce() -> Result<T, E>,
+) -> Result<T, E> {
+    let ancestors = dirs.iter().flat_map(|dir| dir.as_ref().ancestors());
+    let missing: Vec<_> = ancestors.filter(|dir| !dir.exists()).collect();
+    work().inspect_err(|_| {
+        for dir in missing {
+            let _not_empty = fs::remove_dir(dir);
+        }
+    })
 }
 
 /// Refuses a link or another file system as `root`. The final rename would fail, but only after the
@@ -231,7 +251,7 @@ mod tests {
         let fill = |_: &RocksEngine| Err::<(), _>(Fatal::corrupt("half-way"));
         let fatal = found_restored(&root, 1, "http://a:1", fill).unwrap_err();
         assert_eq!(fatal.what, "half-way");
-        assert_eq!(fs::read_dir(dir.path().join("new")).unwrap().count(), 0);
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
     }
 
     #[test]
