@@ -116,6 +116,9 @@ pub struct Lifecycle {
     earlier_cluster: EarlierCluster,
     rivalry: Option<Rivalry>,
     notice: Option<RivalNotice>,
+    /// Report of an equal rival in the last survey. Never one from a peer's report, or the members of a
+    /// side would keep each other in doubt after the rival has stopped.
+    reached_rival: Option<Box<FoundingHello>>,
     /// States of this member that peers have named in refusals since the last survey, by the peer's
     /// id. Earlier versions leave them out of their reports.
     refusals: PeerStates,
@@ -164,6 +167,7 @@ impl Lifecycle {
             earlier_cluster: EarlierCluster::default(),
             rivalry: None,
             notice: None,
+            reached_rival: None,
             refusals: PeerStates::default(),
             sees_cluster: false,
             copies: None,
@@ -334,6 +338,7 @@ impl Lifecycle {
             hello.members = Some(self.lineage.complete(&replicated.members));
             hello.peer_states = Some(proto::PeerStates::from(&*replicated.peer_states));
             hello.term_history = replicated.term_history.encode(0);
+            hello.rival.clone_from(&self.reached_rival);
         }
         hello
     }

@@ -8,7 +8,8 @@
 //!
 //! It may also be the side that must stop which makes all calls, and only one of its members may know the
 //! rival's URL. That member passes a winner's report on to the others as a notice. Of any other rival
-//! it names the URL, and they survey it themselves.
+//! it names the URL, and they survey it themselves. They may be unable to call there, so its own report
+//! includes that of the rival. Unlike a notice, that needs no period: it ends with the next survey.
 
 use super::{Effect, Lifecycle, Report, Survey, advice, standing::outranking};
 use crate::proto::{FoundingHello, Members};
@@ -48,7 +49,8 @@ impl Lifecycle {
     }
 
     /// Names the rivals with a quorum to the other members of this side, while this one is in doubt.
-    pub(super) fn name_rivals(&self, own: &Report, survey: &Survey, effects: &mut Vec<Effect>) {
+    pub(super) fn name_rivals(&mut self, own: &Report, survey: &Survey, effects: &mut Vec<Effect>) {
+        self.reached_rival = None;
         if self.doubt().is_none() || mutant!(NameNoRival) {
             return;
         }
@@ -59,6 +61,11 @@ impl Lifecycle {
         if rivals.is_empty() {
             return;
         }
+        let is_equal = |rival: &Report| outranking(rival, own).or(outranking(own, rival)).is_none();
+        self.reached_rival = rivals.iter().find(|(_, rival)| is_equal(rival)).map(|(_, rival)| {
+            // Two sides would otherwise nest each other's reports without end.
+            Box::new(FoundingHello { rival: None, ..rival.hello.clone() })
+        });
         let notice = match rivals.iter().find(|(_, rival)| outranking(rival, own).is_some()) {
             // Members that reach a winner stop for good. One outdated flag and a drill must not do that
             // to a whole cluster, so the others only get the notice that the winner would send.

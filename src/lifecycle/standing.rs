@@ -139,15 +139,18 @@ impl Lifecycle {
         !self.members().is_empty()
     }
 
-    /// Doubts while a rival has a quorum, unless this side outranks it. Also doubts while another
-    /// working cluster lists this member, because its clients would read the wrong data here, and while
-    /// a rival sends notices. Otherwise warns of what may keep this side from a quorum.
+    /// Doubts while this member or a peer finds a rival with a quorum, unless this side outranks it.
+    /// Also doubts while another working cluster lists this member, because its clients would read the
+    /// wrong data here, and while a rival sends notices. Otherwise warns of what may keep this side from
+    /// a quorum.
     fn review_rivals(&mut self, own: &Report, survey: &Survey, effects: &mut Vec<Effect>) {
+        let reported = survey.reported_rivals(own);
         let mut rivals = survey.running(self.cluster_id()).filter(|peer| peer.is_rival_of(own));
         let has_quorum = survey.has_quorum(own, Some(own)) || mutant!(ServeBesideRival);
-        let threat = rivals.clone().find(|rival| {
+        let working =
+            rivals.clone().filter(|it| survey.has_quorum(it, None) || mutant!(YieldWithoutQuorum));
+        let threat = working.chain(&reported).find(|rival| {
             self.can_rank_rivals()
-                && (survey.has_quorum(rival, None) || mutant!(YieldWithoutQuorum))
                 && !(has_quorum && (outranking(own, rival).is_some() || mutant!(ServeBesideRival)))
         });
         let former = self.former_cluster(&self.own_urls(), own, survey);

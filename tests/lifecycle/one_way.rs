@@ -177,6 +177,39 @@ fn a_forced_side_stops_whole_although_only_its_survivor_knows_the_rival() {
 }
 
 #[test]
+fn a_forced_side_stops_whole_although_only_its_survivor_can_call_the_rival() {
+    let five_machines = forced_worlds().filter(|(world, _)| world.machines.len() == 5);
+    for (mut grown_again, survivor) in five_machines {
+        let [rival, added @ ..] = [1, 2, 3].map(|offset| (survivor + offset) % 5);
+        grown_again.machines[survivor].is_firewalled = false;
+        for at in added {
+            assert!(grown_again.act(Action::Add, at));
+            grown_again.settle();
+        }
+        // Each added member can or cannot call the rival, which itself calls nobody.
+        grown_again.machines[rival].barred = grown_again.all().collect();
+        for cannot_call in [&added[..], &added[..1], &added[1..], &[]] {
+            let mut world = grown_again.clone();
+            cannot_call.iter().for_each(|at| _ = world.machines[*at].barred.insert(rival));
+            assert!(world.act(Action::Force, rival));
+            world.settle();
+            let doubts = |at: &usize| world.lifecycle(*at).doubt().is_some();
+            assert!(added.iter().all(doubts), "rule 1, with {cannot_call:?} barred");
+            assert_eq!(serving(&world), [rival], "rule 1, with {cannot_call:?} barred");
+
+            // The doubt must not outlast its cause, nor the only member that sees the cause.
+            for stopped in [rival, survivor] {
+                let mut world = world.clone();
+                assert!(world.act(Action::Stop, stopped));
+                world.settle();
+                let must_serve = stopped == rival || cannot_call == added;
+                assert_eq!(added.iter().all(|at| world.serves(*at)), must_serve, "rule 2");
+            }
+        }
+    }
+}
+
+#[test]
 fn a_grown_cluster_stops_wiped_founders_that_cannot_call_it() {
     for (shape, wiped) in [((3, 1, false), 1), ((5, 3, false), 2)] {
         let mut world = grown(empty(shape));

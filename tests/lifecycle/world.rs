@@ -61,6 +61,8 @@ pub struct Machine {
     pub is_cut_off: bool,
     /// Whether only machines behind the same firewall can call it.
     pub is_firewalled: bool,
+    /// Machines that it cannot call, whatever the partition.
+    pub barred: BTreeSet<usize>,
     /// Number of durable steps after which the process crashes, once.
     pub fuse: Option<usize>,
     /// Whether the process has crashed, so that its supervisor starts it again.
@@ -179,6 +181,7 @@ impl World {
                 runs_etcd: false,
                 is_cut_off: false,
                 is_firewalled: false,
+                barred: BTreeSet::new(),
                 fuse: None,
                 has_crashed: false,
             }
@@ -233,9 +236,10 @@ impl World {
     /// Returns whether a process on one machine reaches a process on the other.
     pub fn reaches(&self, from: usize, to: usize) -> bool {
         let from = &self.machines[from];
+        let is_barred = from.barred.contains(&to);
         let to = &self.machines[to];
         let is_open = from.is_cut_off == to.is_cut_off && (from.is_firewalled || !to.is_firewalled);
-        is_open && from.process.is_some() && to.process.is_some()
+        is_open && !is_barred && from.process.is_some() && to.process.is_some()
     }
 
     /// Returns whether only a certificate keeps one machine from a process on the other.

@@ -250,7 +250,9 @@ impl Check {
             Mutant::IgnoreOtherHistory | Mutant::DeleteOnlyCopy => Self::OlderCopies,
             Mutant::IgnoreEtcd => Self::BesideEtcd,
             Mutant::FoundBesideOtherId => Self::ChangedFlags,
-            Mutant::NotifyWithoutQuorum | Mutant::NameNoRival => Self::OneWay,
+            Mutant::NotifyWithoutQuorum | Mutant::NameNoRival | Mutant::IgnoreReportedRival => {
+                Self::OneWay
+            }
             Mutant::OvertakeLowerClaim => Self::OverlappingForces,
             Mutant::ForceBesideHiddenMajority => Self::Certificates,
             Mutant::TakeIdFromLeftover

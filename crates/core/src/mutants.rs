@@ -172,6 +172,8 @@ mutants! {
     NotifyWithoutQuorum,
     /// A member in doubt does not name its rival to the others of its side.
     NameNoRival,
+    /// A member serves beside a rival that only a peer of its side can call.
+    IgnoreReportedRival,
     /// Two leaders of one term count as the same one.
     IgnoreLeaderNonce,
     /// A member follows a leader that lacks committed entries and has committed none of its own yet.
