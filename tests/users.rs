@@ -45,6 +45,15 @@ async fn streams_elections_and_changes_of_users_need_the_permissions_of_the_tabl
     member.stop().await;
 }
 
+/// A check of all keys of a lease passes for everybody if there are none.
+#[tokio::test(flavor = "multi_thread")]
+async fn every_call_needs_a_user_in_a_store_without_keys_too() {
+    let member = Member::start().await;
+    table::set_up_with(&member.channel, &[]).await;
+    table::check_strangers(&member.channel).await;
+    member.stop().await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_watch_needs_the_right_to_read_its_range() {
     let member = Member::start().await;

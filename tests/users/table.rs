@@ -131,8 +131,14 @@ pub async fn log_in(channel: &Channel, (name, password): (&str, &str)) -> Result
     Ok(auth.authenticate(AuthenticateRequest { name, password }).await?.into_inner().token)
 }
 
-/// Creates the users and enables authentication.
+/// Creates the users, their leases and keys, and enables authentication.
 pub async fn set_up(channel: &Channel) {
+    let keys = [("a", 0), ("a-leased", OWN), ("x-leased", FOREIGN), ("x", 0)];
+    set_up_with(channel, &keys).await;
+}
+
+/// Like [`set_up`], with these keys and their leases.
+pub async fn set_up_with(channel: &Channel, keys: &[(&str, i64)]) {
     let caller = Caller::new(channel, None);
     let mut auth = caller.auth();
     for (name, password) in [ROOT, USER] {
@@ -155,7 +161,7 @@ pub async fn set_up(channel: &Channel) {
     for id in [FREE, OWN, FOREIGN] {
         leases.lease_grant(LeaseGrantRequest { ttl: 600, id }).await.expect("a lease");
     }
-    for (key, lease) in [("a", 0), ("a-leased", OWN), ("x-leased", FOREIGN), ("x", 0)] {
+    for &(key, lease) in keys {
         caller.put(PutRequest { lease, ..put(key) }).await.expect("a put");
     }
     auth.auth_enable(AuthEnableRequest {}).await.expect("it is enabled");
@@ -174,6 +180,13 @@ enum Needs {
     User,
     /// A permission that the ordinary user lacks.
     More,
+}
+
+impl Needs {
+    /// Returns the error for a client without credentials.
+    fn without_user(self) -> Option<(Code, &'static str)> {
+        (self != Self::Nothing).then_some((Code::InvalidArgument, "etcdserver: user name is empty"))
+    }
 }
 
 type Row = (&'static str, Needs, fn(Caller) -> Called);
@@ -495,14 +508,19 @@ pub async fn check_remaining(channel: &Channel) {
     check_rows(channel, REMAINING).await;
 }
 
+/// Makes every call without credentials.
+pub async fn check_strangers(channel: &Channel) {
+    for (row, needs, call) in [KV, OTHERS, REMAINING].concat() {
+        check(row, "nobody", &call(Caller::new(channel, None)).await, needs.without_user());
+    }
+}
+
 async fn check_rows(channel: &Channel, rows: &[Row]) {
     let user = log_in(channel, USER).await.expect("a login");
     let root = log_in(channel, ROOT).await.expect("a login");
     for (row, needs, call) in rows {
         let by = async |token: Option<&str>| call(Caller::new(channel, token)).await;
-        let nobody = (Code::InvalidArgument, "etcdserver: user name is empty");
-        let expected = (*needs != Needs::Nothing).then_some(nobody);
-        check(row, "nobody", &by(None).await, expected);
+        check(row, "nobody", &by(None).await, needs.without_user());
         let invalid = (Code::Unauthenticated, "etcdserver: invalid auth token");
         check(row, "an invalid token", &by(Some("abcdefghijklmnop.1")).await, Some(invalid));
         let denied = (Code::PermissionDenied, "etcdserver: permission denied");

@@ -29,7 +29,8 @@ use crate::{
     machine::{Auth, ROOT, Right, Ruled, SharedAuth, View},
     node::{Enforcement, Handle},
     proto::{
-        Caller, GrantToken, Refused, command::Op, etcdserverpb::TxnRequest, outcome::Result as Is,
+        Caller, GrantToken, LeaseRecord, Refused, command::Op, etcdserverpb::TxnRequest,
+        outcome::Result as Is,
     },
     storage::rocks::RocksEngine,
 };
@@ -168,6 +169,22 @@ impl Requester {
             return Ok(Ok(()));
         }
         view.check_lease(self.caller_in(&view.auth().get()).as_ref(), right, lease)
+    }
+
+    /// Returns all leases, if the user may read all their keys. As in etcd, the list is refused as a whole.
+    pub(super) fn list_leases(&self, view: &View<RocksEngine>) -> Ruled<Vec<LeaseRecord>> {
+        // Leases without keys would pass the check below for anybody.
+        let auth = view.auth().get();
+        if let Err(refused) = auth.check_caller(self.caller_in(&auth).as_ref()) {
+            return Ok(Err(refused));
+        }
+        let leases = view.leases()?;
+        for lease in &leases {
+            if let Err(refused) = self.check_lease(view, Right::Read, lease.id)? {
+                return Ok(Err(refused));
+            }
+        }
+        Ok(Ok(leases))
     }
 
     /// Checks that the user may execute a transaction that only reads.

@@ -19,12 +19,7 @@ use crate::proto::{
     },
     outcome::Result as Is,
 };
-use crate::{
-    api::admission::Admission,
-    machine::{Right, View},
-    node::Enforcement,
-    storage::rocks::RocksEngine,
-};
+use crate::{api::admission::Admission, machine::Right, node::Enforcement};
 
 /// Maximum number of random lease ids to try, in case an id is already taken.
 const DRAWS: usize = 3;
@@ -132,15 +127,9 @@ impl Lease for Etcd {
     ) -> Result<Response<LeaseLeasesResponse>, Status> {
         let etcd = self.for_request(&request);
         let view = self.read().await?;
-        let checking = etcd.clone();
-        let read = move || {
-            let leases = view.leases()?;
-            // As in etcd, the list is refused as a whole.
-            let checked =
-                leases.iter().try_for_each(|it| checking.check_lease(&view, Right::Read, it.id));
-            Ok(checked.map(|()| leases))
-        };
-        let leases = etcd.scan(read).await??;
+        let requester = etcd.requester.clone();
+        let leases = etcd.scan(move || requester.list_leases(&view)).await?;
+        let leases = leases.map_err(|refused| self.refused(refused))?;
         let leases = leases.iter().map(|lease| LeaseStatus { id: lease.id }).collect();
         etcd.answer(LeaseLeasesResponse { header: Some(self.header_now()?), leases })
     }
@@ -165,16 +154,6 @@ impl Etcd {
                 Err(status) => return Err(status),
             }
         }
-    }
-
-    /// Checks that the user may access all keys that are attached to a lease.
-    fn check_lease(
-        &self,
-        view: &View<RocksEngine>,
-        right: Right,
-        lease: i64,
-    ) -> Result<(), Status> {
-        self.ruled(self.requester.check_lease(view, right, lease))
     }
 
     /// Renews a lease for the user of a stream.
@@ -202,7 +181,7 @@ impl Etcd {
         }
         let check = |etcd: &Self| {
             etcd.check_user()?;
-            etcd.check_lease(&etcd.view()?, Right::Write, id)?;
+            etcd.ruled(etcd.requester.check_lease(&etcd.view()?, Right::Write, id))?;
             Ok(etcd.requester.caller())
         };
         self.check_message("/etcdserverpb.Lease/LeaseKeepAlive", admission, check).await

@@ -108,7 +108,7 @@ pub(super) const METHODS: &[Method] = &[
     brief("/etcdserverpb.Lease/LeaseRevoke"),
     both_stream("/etcdserverpb.Lease/LeaseKeepAlive"),
     for_users(brief("/etcdserverpb.Lease/LeaseTimeToLive")),
-    brief("/etcdserverpb.Lease/LeaseLeases"),
+    for_users(brief("/etcdserverpb.Lease/LeaseLeases")),
     for_admins(brief("/etcdserverpb.Cluster/MemberAdd")),
     for_admins(brief("/etcdserverpb.Cluster/MemberRemove")),
     for_admins(brief("/etcdserverpb.Cluster/MemberUpdate")),

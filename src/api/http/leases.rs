@@ -140,15 +140,10 @@ pub(super) async fn list(api: &Api, head: &Parts) -> Result<Response, Refusal> {
     let view = api.handle.read().await?;
     let requester = api.requester.clone();
     let read = move |_| {
-        let leases = view.leases()?;
-        for lease in &leases {
-            if let Err(refused) = requester.check_lease(&view, Right::Read, lease.id)? {
-                return Ok(Err(refused));
-            }
-        }
-        let leases = leases.into_iter();
-        let leases = leases.map(|lease| LeaseView { id: lease.id, ttl: lease.ttl_s }).collect();
-        Ok(Ok(json(StatusCode::OK, &List { leases })))
+        Ok(requester.list_leases(&view)?.map(|leases| {
+            let leases = leases.iter().map(|lease| LeaseView { id: lease.id, ttl: lease.ttl_s });
+            json(StatusCode::OK, &List { leases: leases.collect() })
+        }))
     };
     api.read_and_keep(read).await
 }
