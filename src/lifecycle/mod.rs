@@ -42,6 +42,7 @@ mod admission;
 mod advice;
 mod bootstrap;
 mod earlier_cluster;
+mod earlier_restore;
 mod first_start;
 mod forcing;
 mod healing;
@@ -114,6 +115,8 @@ pub struct Lifecycle {
     met_data: Option<String>,
     /// Empty unless this member is a founder without data.
     earlier_cluster: EarlierCluster,
+    /// Member that has known this one before it was restored again.
+    restore_witness: Option<Report>,
     rivalry: Option<Rivalry>,
     notice: Option<RivalNotice>,
     /// Report of an equal rival in the last survey. Never one from a peer's report, or the members of a
@@ -165,6 +168,7 @@ impl Lifecycle {
             withdrawal: None,
             met_data: None,
             earlier_cluster: EarlierCluster::default(),
+            restore_witness: None,
             rivalry: None,
             notice: None,
             reached_rival: None,

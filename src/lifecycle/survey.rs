@@ -222,7 +222,7 @@ impl Survey {
     }
 
     /// Returns all reports, with their URLs.
-    pub(super) fn reports(&self) -> impl Iterator<Item = (&String, &Report)> {
+    pub(super) fn reports(&self) -> impl Iterator<Item = (&String, &Report)> + Clone {
         self.0.iter().filter_map(|(url, answer)| Some((url, answer.as_ref().ok()?)))
     }
 

@@ -19,6 +19,7 @@ mod older_copies;
 mod one_way;
 mod overlapping_forces;
 mod raft;
+mod restored_again;
 mod reused_machines;
 mod rules;
 mod walks;

@@ -110,6 +110,7 @@ enum Check {
     OneWay,
     OverlappingForces,
     Certificates,
+    RestoredAgain,
     Listings,
     ReusedMachines,
     Healing,
@@ -130,7 +131,7 @@ enum Check {
 }
 
 impl Check {
-    const ALL: [Self; 25] = [
+    const ALL: [Self; 26] = [
         Self::Simulator,
         Self::Lifecycle,
         Self::OlderCopies,
@@ -139,6 +140,7 @@ impl Check {
         Self::OneWay,
         Self::OverlappingForces,
         Self::Certificates,
+        Self::RestoredAgain,
         Self::Listings,
         Self::ReusedMachines,
         Self::Healing,
@@ -169,6 +171,7 @@ impl Check {
             Self::OneWay => "lifecycle::one_way::a_forced_side_",
             Self::OverlappingForces => "lifecycle::overlapping_forces::one_force_keeps",
             Self::Certificates => "lifecycle::certificates::a_force_",
+            Self::RestoredAgain => "lifecycle::restored_again::",
             Self::Listings => "lifecycle::listings::",
             Self::ReusedMachines => "lifecycle::reused_machines::",
             Self::Healing => "lifecycle::healing::",
@@ -199,6 +202,7 @@ impl Check {
             Self::OneWay => "one_way",
             Self::OverlappingForces => "overlapping_forces",
             Self::Certificates => "certificates",
+            Self::RestoredAgain => "restored_again",
             Self::Listings => "listings",
             Self::ReusedMachines => "reused_machines",
             Self::Healing => "healing",
@@ -255,6 +259,7 @@ impl Check {
             }
             Mutant::OvertakeLowerClaim => Self::OverlappingForces,
             Mutant::ForceBesideHiddenMajority => Self::Certificates,
+            Mutant::CountLateFounder => Self::RestoredAgain,
             Mutant::TakeIdFromLeftover
             | Mutant::TakeIdFromOlderList
             | Mutant::TakeIdFromStranger => Self::Listings,

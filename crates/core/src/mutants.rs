@@ -168,6 +168,8 @@ mutants! {
     IgnoreEtcd,
     /// Empty founders ignore their cluster if its id is not the one from their flags.
     FoundBesideOtherId,
+    /// A member that was restored a second time founds its cluster again with one that starts late.
+    CountLateFounder,
     /// A side without a quorum notifies its rivals.
     NotifyWithoutQuorum,
     /// A member in doubt does not name its rival to the others of its side.

@@ -1,0 +1,75 @@
+//! Members that are restored or imported a second time, as by a script that does so whenever `member` is
+//! missing. The new data have the origin of the running cluster, and lack its writes.
+
+use super::{actions::Action, empty, misplaced::apply, world::World};
+
+const RESTORES: [Action; 2] = [Action::Restore, Action::Import];
+
+/// Returns restored machines that are stopped. The first `started` have run and acknowledged writes.
+fn restored(machines: usize, started: usize, restore: Action) -> World {
+    let mut world = empty((machines, machines, false));
+    for at in world.all() {
+        assert!(world.act(restore, at) && world.act(Action::Stop, at));
+    }
+    (0..started).for_each(|at| apply(&mut world, Action::Start, at));
+    assert!(world.serves(0));
+    world.stop_all();
+    world
+}
+
+#[test]
+fn a_minority_that_is_restored_again_hides_no_writes_with_late_founders() {
+    for (machines, restore) in [3, 5].into_iter().flat_map(|size| RESTORES.map(|it| (size, it))) {
+        let started = machines / 2 + 1;
+        for (again, is_silent) in (1..started).flat_map(|count| [(count, false), (count, true)]) {
+            let mut world = restored(machines, started, restore);
+            let written = world.data_mut(0).clone();
+            apply(&mut world, Action::Start, 0);
+            (1..=again).for_each(|at| apply(&mut world, restore, at));
+
+            world.machines[0].is_cut_off = is_silent;
+            for late in started..machines {
+                assert!(world.act(Action::Start, late));
+                // Those that were restored again are the first to notice a late founder.
+                (1..=again).for_each(|at| world.survey(at));
+                (1..=again).for_each(|at| _ = world.write_through(at));
+            }
+            world.settle();
+            world.reunite();
+            world.settle();
+            let has_writes = world.serves(0) && written.is_prefix_of(&world.data_mut(0).log);
+            assert!(has_writes, "{again} of {machines} after {restore:?}, silent: {is_silent}");
+        }
+    }
+}
+
+#[test]
+fn a_majority_that_is_restored_again_starts_beside_a_leftover() {
+    for (machines, started) in [(3, 3), (5, 4), (5, 5)] {
+        let mut world = restored(machines, started, Action::Restore);
+        apply(&mut world, Action::Start, 0);
+        let majority = 1..=machines / 2 + 1;
+        majority.clone().for_each(|at| apply(&mut world, Action::Restore, at));
+        assert!(majority.into_iter().all(|at| world.serves(at)), "rule 2, {started} of {machines}");
+    }
+}
+
+#[test]
+fn both_remedies_for_a_member_that_is_restored_again_work() {
+    let mut waiting = restored(3, 2, Action::Restore);
+    apply(&mut waiting, Action::Start, 0);
+    apply(&mut waiting, Action::Restore, 1);
+    assert!(waiting.process_mut(1).warning.contains("has run before"), "rule 3");
+
+    let mut world = waiting.clone();
+    apply(&mut world, Action::Restore, 0);
+    assert!(world.serves(0) && world.serves(1));
+
+    let mut world = waiting;
+    apply(&mut world, Action::Stop, 0);
+    apply(&mut world, Action::Start, 2);
+    assert!(!world.serves(1), "the witness may only be restarting");
+    apply(&mut world, Action::Stop, 1);
+    apply(&mut world, Action::Start, 1);
+    assert!(world.serves(1) && world.serves(2));
+}
