@@ -117,6 +117,8 @@ pub struct Lifecycle {
     earlier_cluster: EarlierCluster,
     /// Member that has known this one before it was restored again.
     restore_witness: Option<Report>,
+    /// Whether this member has founded its cluster in this start, beside a peer that had entries already.
+    is_late_founder: bool,
     rivalry: Option<Rivalry>,
     notice: Option<RivalNotice>,
     /// Report of an equal rival in the last survey. Never one from a peer's report, or the members of a
@@ -169,6 +171,7 @@ impl Lifecycle {
             met_data: None,
             earlier_cluster: EarlierCluster::default(),
             restore_witness: None,
+            is_late_founder: false,
             rivalry: None,
             notice: None,
             reached_rival: None,
@@ -272,12 +275,12 @@ impl Lifecycle {
         self.withdrawal.as_deref().or(self.earlier_cluster.warning())
     }
 
-    /// Returns whether this member joins, or may be outside of a cluster that exists. Only a survey
-    /// tells a wiped or added member with the flags of a founder from a real one.
+    /// Returns whether this member joins, is late, or may be outside of a cluster that exists. Only a
+    /// survey tells a wiped or added member with the flags of a founder from a real one.
     pub fn is_outsider(&self) -> bool {
         let knows_cluster = self.sees_cluster || self.why_withdrawn().is_some();
         let may_be_outside = self.replicated.is_none() && (self.surveys == 0 || knows_cluster);
-        self.options.plan == Plan::Join || may_be_outside
+        self.options.plan == Plan::Join || self.is_late_founder || may_be_outside
     }
 
     /// Returns whether a survey may change anything although streams to all peers are open.

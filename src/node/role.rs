@@ -11,7 +11,7 @@ use super::{
     Handle,
     handle::{Phase, Running},
 };
-use crate::{machine, replica::Role};
+use crate::{machine, raftlog::FOUNDING_POSITION, replica::Role};
 
 /// Pause between two looks at whether this member has joined.
 const JOIN_POLL: Duration = Duration::from_millis(20);
@@ -111,12 +111,19 @@ impl Handle {
         }
     }
 
-    /// Returns whether this member was added to a cluster and lacks the role that it was added for.
+    /// Returns whether this member comes to a running cluster, and lacks its data or the role that it was added for.
     /// Nothing may call it healthy meanwhile: scripts would stop the next member, and count on this
     /// one's vote.
     pub fn is_joining(&self) -> bool {
         let id = self.shared.id;
+        let is_outsider = self.shared.is_outsider.load(Ordering::Relaxed);
         match &*self.shared.phase.borrow() {
+            // A late founder is a voter in its first state, but confirms no write before its snapshot.
+            Phase::Running(running)
+                if is_outsider && !running.applied.has(FOUNDING_POSITION.index + 1) =>
+            {
+                true
+            }
             Phase::Running(running) => {
                 let members = running.directory.applied();
                 match machine::member(&members, id) {
@@ -124,7 +131,7 @@ impl Handle {
                     None => !members.removed_ids.contains(&id),
                 }
             }
-            _ => self.shared.is_outsider.load(Ordering::Relaxed),
+            _ => is_outsider,
         }
     }
 

@@ -244,10 +244,16 @@ pub fn add_readable_cells(row: &mut Value) {
 }
 
 /// Returns why a member is in doubt or since when it is silent, with the likely cause and the remedy,
-/// if the server names them.
+/// if the server names them. Also names a voter that does not count yet.
 pub fn absence(row: &Value) -> Option<String> {
     if let Some(doubt) = row["doubt"].as_str() {
         return Some(format!("member {} is in doubt: {doubt}", row["id"].as_str()?));
+    }
+    if row["awaits_data"] == true {
+        return Some(format!(
+            "member {} has not received the data yet, so it gives no vote; stop no other member until it has",
+            row["id"].as_str()?
+        ));
     }
     let [id, cause, remedy] = ["id", "cause", "remedy"].map(|field| row[field].as_str());
     let since = row["silent_s"].as_u64().map(|seconds| format!(" for {}", uptime(seconds)));
@@ -272,6 +278,9 @@ pub async fn reported(client: &mut Client, members: &[Member]) -> Result<Option<
         let has_successor = cluster["leader_id"] != 0 && cluster["leader_id"] != member["id"];
         if row["role"] == "leader" && has_successor {
             row["role"] = "deposed".into();
+        }
+        if member["learner"] == false && member["applied_index"] == 0 {
+            row["awaits_data"] = true.into();
         }
         let optional = ["silent_s", "cause", "remedy", "doubt"];
         for field in optional.into_iter().filter(|it| !member[it].is_null()) {

@@ -11,6 +11,7 @@ use futures_util::future::join_all;
 use metastore::proto::grpc::health::v1::{
     HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient,
 };
+use rand::distr::{Alphanumeric, SampleString as _};
 use reqwest::Method;
 use serde_json::json;
 use tonic::transport::Channel;
@@ -18,7 +19,7 @@ use tonic::transport::Channel;
 use crate::etcd_command_line::{
     Running,
     member::READY,
-    process::{DEADLINE, eventually},
+    process::{DEADLINE, eventually, json_lines, metastore},
     site::Site,
     wait_for,
 };
@@ -183,4 +184,60 @@ async fn a_member_that_was_added_as_a_learner_is_healthy_but_not_ready() {
     for sign in OF_VOTERS {
         assert_eq!(joining.shows(sign).await, None, "{sign:?}");
     }
+}
+
+/// Starts two of three founders, which need half a minute to send a snapshot. Tests end long before.
+async fn founders_with_slow_snapshots(site: &Site) -> [Running; 2] {
+    let flags = [
+        &site.cluster(3),
+        "--snapshot-send-rate=1MiB",
+        "--snapshot-count=5",
+        "--snapshot-catchup-entries=2",
+    ];
+    let founders = [0, 1].map(|member| site.start(member, &flags));
+    wait_for(&site.endpoint(0), "/health").await;
+    for number in 0..30 {
+        let value = Alphanumeric.sample_string(&mut rand::rng(), 1 << 20);
+        site.endpoint(0).put(&number.to_string(), &value).await;
+    }
+    for member in 0..2 {
+        let is_truncated = async || {
+            let status = site.endpoint(member).try_status().await?;
+            (status["first_index"].as_u64()? > 2).then_some(())
+        };
+        eventually("a truncated log", is_truncated).await;
+    }
+    founders
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn status_names_a_voter_that_has_not_received_the_data() {
+    let site = Site::new();
+    let _founders = founders_with_slow_snapshots(&site).await;
+    let _late = site.start(2, &[&site.cluster(3), "--initial-cluster-state=existing"]);
+
+    let notes = eventually("the late founder's row", async || {
+        let output = metastore(&["status", "-o", "json", "--endpoints", &site.client_url(0)]);
+        let mut rows = json_lines(&String::from_utf8_lossy(&output.stdout));
+        rows.retain(|row| row["awaits_data"] == true);
+        (rows.len() == 1 && rows[0]["name"] == "m2").then_some(output.stderr)
+    })
+    .await;
+    let notes = String::from_utf8_lossy(&notes);
+    assert!(notes.contains("has not received the data yet, so it gives no vote"), "{notes}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_late_founder_is_not_healthy_while_it_copies_the_data() {
+    let site = Site::new();
+    let _founders = founders_with_slow_snapshots(&site).await;
+    let _late = site.start(2, &[&site.cluster(3)]);
+
+    let late = site.endpoint(2);
+    site.logged(2, "following member").await;
+    for page in ["/health?serializable=true", "/readyz?exclude=linearizable_read"] {
+        let reply = late.request(Method::GET, page, "").await.expect("an answer");
+        assert_eq!(reply.status, 503, "{page}");
+    }
+    assert!(!site.log(2).contains(READY), "{}", site.log(2));
 }
