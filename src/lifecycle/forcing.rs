@@ -9,7 +9,6 @@
 
 use super::{Effect, Forks, Lifecycle, Mark, Report, Survey, advice, entries};
 use crate::{
-    error::Fatal,
     machine,
     proto::{Identity, Member, Members},
 };
@@ -43,22 +42,7 @@ impl Lifecycle {
         has_claimed && mutant!(OvertakeLowerClaim, highest.is_none(), !self.defers_force)
     }
 
-    /// Returns a refusal if the other voters may have a quorum that a certificate or a version hides.
-    /// This member then looks like the last survivor, and its force would end them once it is mended.
-    fn check_hidden_majority(&self, own: &Report, survey: &Survey) -> Option<Fatal> {
-        let voters = self.members().iter().filter(|member| !member.learner);
-        let others = voters.clone().filter(|voter| voter.id != self.options.id);
-        let (url, why) = others.clone().find_map(|voter| survey.hidden(voter))?;
-        let taking_part = survey.side_of(own).filter(|it| it.has_state() && !it.has_withdrawn());
-        let may_run = |voter: &&Member| {
-            taking_part.clone().any(|peer| peer.hello.member_id == voter.id)
-                || (survey.hidden(voter).is_some() && !mutant!(ForceBesideHiddenMajority))
-        };
-        let is_majority = others.filter(may_run).count() > voters.count() / 2;
-        is_majority.then(|| advice::force_beside_hidden_majority(&url, why))
-    }
-
-    /// Forces a cluster, unless the member's own side works.
+    /// Forces a cluster, unless the member's own side works, or may work behind a refused certificate.
     pub(super) fn force(&mut self, cluster_id: u64, survey: &Survey, effects: &mut Vec<Effect>) {
         let own = self.own_report();
         let id = self.options.id;
@@ -79,8 +63,11 @@ impl Lifecycle {
         if let Some(peer) = working.clone().find(is_own_side) {
             return effects.push(Effect::Refuse(advice::force_beside_quorum(peer)));
         }
-        if let Some(refusal) = self.check_hidden_majority(&own, survey) {
-            return effects.push(Effect::Refuse(refusal));
+        // One hidden member is enough: it may have a quorum with members that were added since.
+        let others = self.members().iter().filter(|member| member.id != id);
+        let mut hidden = others.filter_map(|member| survey.hidden(member));
+        if let Some((url, why)) = hidden.next().filter(|_| !mutant!(ForceBesideHiddenMember)) {
+            return effects.push(Effect::Refuse(advice::force_beside_hidden_member(&url, why)));
         }
         if !self.take_turn(&own, survey, effects) {
             return;

@@ -392,7 +392,7 @@ async fn hello_answer(request: RequestBuilder) -> Result<FoundingHello, CallErro
 /// Returns whether a certificate has failed a request on a new connection.
 ///
 /// A peer checks addresses and revocations after the handshake, and then closes without an alert. A
-/// proxy in front of a dead peer closes too, but before the handshake has ended.
+/// TCP proxy in front of a dead peer closes too, but before the handshake has ended.
 fn is_distrust(error: &reqwest::Error) -> bool {
     let mut sources = iter::successors(error.source(), |cause| Error::source(*cause));
     let has_tls_error =

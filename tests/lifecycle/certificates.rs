@@ -23,7 +23,7 @@ fn the_rules_hold_on_walks_between_refused_certificates() {
 
 /// Each peer of the forced member is down, hidden by a certificate, or in reach.
 #[test]
-fn a_force_is_refused_exactly_while_a_majority_runs() {
+fn a_force_is_refused_exactly_beside_a_majority_or_a_hidden_member() {
     for cluster in SHAPES.map(with_certificates).map(grown) {
         let size = cluster.machines.len();
         let mixes = (1..size).map(|_| 3).product::<u32>();
@@ -42,7 +42,8 @@ fn a_force_is_refused_exactly_while_a_majority_runs() {
             }
             apply(&mut world, Action::Force, forcer);
             let scene = format!("{forcer} of {size} is forced in mix {mix}");
-            if running.len() <= size / 2 {
+            let is_any_hidden = running.iter().any(|peer| world.machines[*peer].is_cut_off);
+            if running.len() <= size / 2 && !is_any_hidden {
                 assert!(world.serves(forcer), "rule 4: {scene}");
                 continue;
             }
@@ -56,5 +57,22 @@ fn a_force_is_refused_exactly_while_a_majority_runs() {
             apply(&mut world, Action::Force, forcer);
             assert!(world.serves(forcer), "rule 4: the advice does not work; {scene}");
         }
+    }
+}
+
+#[test]
+fn a_force_ends_no_hidden_majority_that_has_replaced_a_member_since() {
+    for is_unanimous in [false, true] {
+        let mut world = with_certificates((4, 3, is_unanimous));
+        (0..3).for_each(|at| apply(&mut world, Action::Start, at));
+        apply(&mut world, Action::Stop, 2);
+        apply(&mut world, Action::Add, 3);
+        apply(&mut world, Action::Remove, 0);
+        world.machines[0].process = None;
+        apply(&mut world, Action::Cut, 2);
+        apply(&mut world, Action::Force, 2);
+        world.reunite();
+        world.settle();
+        assert!((1..4).all(|at| world.serves(at)), "rule 2, unanimous: {is_unanimous}");
     }
 }

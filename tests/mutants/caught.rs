@@ -258,7 +258,7 @@ impl Check {
                 Self::OneWay
             }
             Mutant::OvertakeLowerClaim => Self::OverlappingForces,
-            Mutant::ForceBesideHiddenMajority => Self::Certificates,
+            Mutant::ForceBesideHiddenMember => Self::Certificates,
             Mutant::CountLateFounder => Self::RestoredAgain,
             Mutant::TakeIdFromLeftover
             | Mutant::TakeIdFromOlderList

@@ -147,7 +147,7 @@ mutants! {
     /// The member with the newest data cannot be forced while a rival with a quorum runs.
     RefuseForceBesideRival,
     /// A force takes the peers that a certificate hides for stopped ones.
-    ForceBesideHiddenMajority,
+    ForceBesideHiddenMember,
     /// A force that was interrupted after it stored its members is taken for a flag left on.
     AbandonForce,
     /// A force goes ahead before an overlapping one of lower rank has deferred to it.

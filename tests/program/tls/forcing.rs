@@ -46,11 +46,14 @@ async fn a_force_is_refused_beside_a_majority_that_a_certificate_hides() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_minority_that_a_certificate_hides_prevents_no_force() {
+async fn a_member_that_a_certificate_hides_prevents_a_force_until_it_is_stopped() {
     let (mut cluster, authority) = certified_cluster();
     cluster.start_all().await;
     (2..=3).for_each(|id| cluster.node_mut(id).kill());
     authority.issue("member-3", expired);
+    assert_force_is_refused(&mut cluster, "expired certificate").await;
+
+    cluster.node_mut(1).kill();
     cluster.node_mut(3).set("--force-new-cluster", "true");
     cluster.node_mut(3).start().await;
     cluster.http(3).put("key", "forced").await;
