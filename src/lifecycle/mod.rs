@@ -228,6 +228,7 @@ impl Lifecycle {
 
     fn decide(&mut self, survey: &Survey, effects: &mut Vec<Effect>) {
         self.surveys = self.surveys.saturating_add(1);
+        self.reached_rival = None;
         self.sees_cluster = survey.running(None).next().is_some();
         if self.replicated.is_none() {
             self.known_peers.learn(survey);

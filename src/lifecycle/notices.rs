@@ -50,7 +50,6 @@ impl Lifecycle {
 
     /// Names the rivals with a quorum to the other members of this side, while this one is in doubt.
     pub(super) fn name_rivals(&mut self, own: &Report, survey: &Survey, effects: &mut Vec<Effect>) {
-        self.reached_rival = None;
         if self.doubt().is_none() || mutant!(NameNoRival) {
             return;
         }

@@ -11,6 +11,7 @@ use super::{
     SHAPES,
     actions::Action,
     empty, explore_all, grown, healing,
+    misplaced::apply,
     walks::walk_all,
     world::{Partition, World, listed, machine_at, url},
 };
@@ -207,6 +208,35 @@ fn a_forced_side_stops_whole_although_only_its_survivor_can_call_the_rival() {
             }
         }
     }
+}
+
+#[test]
+fn a_removed_member_reports_no_rival_that_has_stopped() {
+    let (mut world, survivor) =
+        forced_worlds().find(|(it, _)| it.machines.len() == 5).expect("five");
+    let [rival, added @ ..] = [1, 2, 3].map(|offset| (survivor + offset) % 5);
+    world.machines[survivor].is_firewalled = false;
+    world.machines[rival].barred = world.all().collect();
+    for at in added {
+        world.machines[at].barred.insert(rival);
+        apply(&mut world, Action::Add, at);
+    }
+    apply(&mut world, Action::Force, rival);
+    // With `--auto-replace`, a member that has not served in its start outlasts its removal.
+    let mut world = world.with_healing();
+    [Action::Stop, Action::Start].into_iter().for_each(|it| apply(&mut world, it, survivor));
+
+    let paused = world.machines[survivor].process.take();
+    world.settle();
+    apply(&mut world, Action::Remove, survivor);
+    world.machines[survivor].process = paused;
+    // The doubt of its peers keeps it from a new place, so it goes on answering.
+    added.into_iter().for_each(|at| world.survey(at));
+    assert!(added.iter().all(|at| !world.takes_part(*at)), "rule 1");
+    world.survey(survivor);
+    apply(&mut world, Action::Stop, rival);
+    world.settle();
+    assert!(added.iter().all(|at| world.serves(*at)), "rule 2");
 }
 
 #[test]
