@@ -17,7 +17,7 @@ impl Lifecycle {
         survey: &Survey,
         effects: &mut Vec<Effect>,
     ) -> bool {
-        // No founder can follow a forced cluster, so none is late for it.
+        // A force changes the origin. No late founder can follow such a peer, so it is no witness.
         let witnesses = survey.running(self.cluster_id()).filter(|peer| {
             peer.members().origin == own.members().origin && is_restored_again(own, peer)
         });

@@ -245,32 +245,6 @@ impl Check {
             | Mutant::VoteWithoutState
             | Mutant::ForgetTermHistory => Self::Branches,
             _ if NEED_EXACT_MOMENT.contains(&mutant) => Self::ReplicaScripts,
-            Mutant::ServeBesideRival
-            | Mutant::YieldWithoutQuorum
-            | Mutant::ObeyRivalsRemoval
-            | Mutant::RefuseForceBesideRival
-            | Mutant::AbandonForce
-            | Mutant::DisownBinding => Self::Lifecycle,
-            Mutant::IgnoreOtherHistory | Mutant::DeleteOnlyCopy => Self::OlderCopies,
-            Mutant::IgnoreEtcd => Self::BesideEtcd,
-            Mutant::FoundBesideOtherId => Self::ChangedFlags,
-            Mutant::NotifyWithoutQuorum | Mutant::NameNoRival | Mutant::IgnoreReportedRival => {
-                Self::OneWay
-            }
-            Mutant::OvertakeLowerClaim => Self::OverlappingForces,
-            Mutant::ForceBesideHiddenMember => Self::Certificates,
-            Mutant::CountLateFounder => Self::RestoredAgain,
-            Mutant::TakeIdFromLeftover
-            | Mutant::TakeIdFromOlderList
-            | Mutant::TakeIdFromStranger => Self::Listings,
-            Mutant::HealInUnrelatedCluster => Self::ReusedMachines,
-            Mutant::KeepLostIdentity
-            | Mutant::DisplaceRunningMember
-            | Mutant::ReplaceWithoutQuorum
-            | Mutant::ReplaceTwoAtOnce
-            | Mutant::FoundWithoutAll => Self::Healing,
-            Mutant::FollowWithoutAll | Mutant::IgnoreDamagedLineage => Self::MixedFlags,
-            Mutant::ForgetRestoredFounder | Mutant::ForgetStreamLineage => Self::Losses,
             Mutant::CorruptWithoutMajority => Self::Comparison,
             Mutant::ServeDespiteCorruption => Self::MarkedCorrupt,
             Mutant::AnswerBeforeApplied => Self::OwnWrites,
@@ -298,8 +272,41 @@ impl Check {
             | Mutant::DeleteNeededBase
             | Mutant::DeleteSharedChunk => Self::Archive,
             Mutant::AcceptWrongIncarnation => Self::Directory,
-            _ => Self::Simulator,
+            _ => Self::of_lifecycle(mutant).unwrap_or(Self::Simulator),
         }
+    }
+
+    /// Returns the part of the lifecycle model that must detect a mutant, if any.
+    fn of_lifecycle(mutant: Mutant) -> Option<Self> {
+        Some(match mutant {
+            Mutant::ServeBesideRival
+            | Mutant::YieldWithoutQuorum
+            | Mutant::ObeyRivalsRemoval
+            | Mutant::RefuseForceBesideRival
+            | Mutant::AbandonForce
+            | Mutant::DisownBinding => Self::Lifecycle,
+            Mutant::IgnoreOtherHistory | Mutant::DeleteOnlyCopy => Self::OlderCopies,
+            Mutant::IgnoreEtcd => Self::BesideEtcd,
+            Mutant::FoundBesideOtherId => Self::ChangedFlags,
+            Mutant::NotifyWithoutQuorum | Mutant::NameNoRival | Mutant::IgnoreReportedRival => {
+                Self::OneWay
+            }
+            Mutant::OvertakeLowerClaim => Self::OverlappingForces,
+            Mutant::ForceBesideHiddenMember => Self::Certificates,
+            Mutant::CountLateFounder => Self::RestoredAgain,
+            Mutant::TakeIdFromLeftover
+            | Mutant::TakeIdFromOlderList
+            | Mutant::TakeIdFromStranger => Self::Listings,
+            Mutant::HealInUnrelatedCluster => Self::ReusedMachines,
+            Mutant::KeepLostIdentity
+            | Mutant::DisplaceRunningMember
+            | Mutant::ReplaceWithoutQuorum
+            | Mutant::ReplaceTwoAtOnce
+            | Mutant::FoundWithoutAll => Self::Healing,
+            Mutant::FollowWithoutAll | Mutant::IgnoreDamagedLineage => Self::MixedFlags,
+            Mutant::ForgetRestoredFounder | Mutant::ForgetStreamLineage => Self::Losses,
+            _ => return None,
+        })
     }
 }
 
