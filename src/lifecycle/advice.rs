@@ -121,14 +121,13 @@ pub(super) fn cluster_without_quorum(id: u64, witness: &Report) -> String {
     )
 }
 
-pub(super) fn restored_again(id: u64, witness: &Report) -> String {
+pub(super) fn restored_again(id: u64, witness_url: &str) -> String {
     format!(
         "the cluster is forming: member {} has run before on the same restored or imported data, and \
-         {} may have later writes; keep its data, and start its peers or recover from it ({RECOVER}); \
-         to go back to the restored data instead, restore or import a majority of the members that have \
-         run, or stop that member and start this one again",
-        id_text(id),
-        place(witness)
+         the member at {witness_url} may have later writes; keep its data, and start its peers or recover \
+         from it ({RECOVER}); to go back to the restored data instead, go on with the other members, \
+         and if this one still waits, stop that member and start this one again",
+        id_text(id)
     )
 }
 

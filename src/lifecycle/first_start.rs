@@ -85,9 +85,11 @@ impl Lifecycle {
         } else if own.is_blank_founding() {
             // A restore is meant to replace a cluster. An empty disk may be an accident.
             self.note_earlier_cluster(&own, rivals.next(), survey, effects);
-        } else if self.withdrawal.is_none() && self.awaits_restored_majority(&own, survey, effects)
-        {
-            return;
+        } else if self.withdrawal.is_none() {
+            self.earlier_restore.learn(&own, survey);
+            if let Some(url) = self.earlier_restore.witness_to_await(&own, survey) {
+                return effects.push(Effect::Warn(advice::restored_again(self.options.id, url)));
+            }
         }
         // A side with a quorum does not end a withdrawal: this vote could keep it alive in a restore. Nor
         // does a member that returns without the data, because its volume may not be mounted.

@@ -76,6 +76,7 @@ pub use survey::{Presence, Report, Survey, Unanswered};
 
 use bootstrap::Bootstrap;
 use earlier_cluster::EarlierCluster;
+use earlier_restore::EarlierRestore;
 use known_peers::KnownPeers;
 use notices::RivalNotice;
 use standing::Rivalry;
@@ -115,8 +116,8 @@ pub struct Lifecycle {
     met_data: Option<String>,
     /// Empty unless this member is a founder without data.
     earlier_cluster: EarlierCluster,
-    /// Member that has known this one before it was restored again.
-    restore_witness: Option<Report>,
+    /// Empty unless this member is a founder with restored data.
+    earlier_restore: EarlierRestore,
     /// Whether this member has founded its cluster in this start, beside a peer that had entries already.
     is_late_founder: bool,
     rivalry: Option<Rivalry>,
@@ -170,7 +171,7 @@ impl Lifecycle {
             withdrawal: None,
             met_data: None,
             earlier_cluster: EarlierCluster::default(),
-            restore_witness: None,
+            earlier_restore: EarlierRestore::default(),
             is_late_founder: false,
             rivalry: None,
             notice: None,

@@ -43,6 +43,47 @@ fn a_minority_that_is_restored_again_hides_no_writes_with_late_founders() {
     }
 }
 
+/// Restores machine 1 again beside machine 0, and starts machine 2 for the first time while 0 is down.
+fn assert_no_second_founding(mut world: World) {
+    apply(&mut world, Action::Restore, 1);
+    apply(&mut world, Action::Stop, 0);
+    apply(&mut world, Action::Start, 2);
+    assert!(!world.serves(1) && !world.serves(2));
+}
+
+#[test]
+fn a_late_founder_that_was_removed_does_not_count() {
+    let mut world = restored(3, 2, Action::Restore);
+    (0..2).for_each(|at| apply(&mut world, Action::Start, at));
+    apply(&mut world, Action::Remove, 2);
+    apply(&mut world, Action::Stop, 1);
+    assert_no_second_founding(world);
+}
+
+#[test]
+fn a_witness_with_damaged_data_counts() {
+    let mut world = restored(3, 2, Action::Restore).with_healing();
+    apply(&mut world, Action::Damage, 0);
+    assert_no_second_founding(world);
+}
+
+#[test]
+fn a_leftover_of_a_still_earlier_restore_displaces_no_witness() {
+    // The leftover has known all founders, and has the longest log.
+    let mut world = empty((4, 3, false));
+    (0..3).for_each(|at| apply(&mut world, Action::Restore, at));
+    apply(&mut world, Action::Add, 3);
+    (0..20).for_each(|_| assert!(world.write_through(0)));
+    world.stop_all();
+
+    (0..3).for_each(|at| assert!(world.act(Action::Restore, at) && world.act(Action::Stop, at)));
+    (0..2).for_each(|at| apply(&mut world, Action::Start, at));
+    assert!(world.serves(0));
+    apply(&mut world, Action::Stop, 1);
+    apply(&mut world, Action::Start, 3);
+    assert_no_second_founding(world);
+}
+
 #[test]
 fn a_majority_that_is_restored_again_starts_beside_a_leftover() {
     for (machines, started) in [(3, 3), (5, 4), (5, 5)] {
