@@ -17,7 +17,6 @@ use crate::{
     error::Fatal,
     machine,
     proto::{FoundingRecord, JoinResponse, Member, Members, id_text, join_response::Refusal},
-    raftlog::FOUNDING_POSITION,
 };
 
 /// Number of surveys that may miss a joining member at the URL that it was added with.
@@ -107,8 +106,8 @@ impl Lifecycle {
         if must_wait {
             return;
         }
-        self.is_late_founder =
-            newest.is_some_and(|peer| peer.hello.applied_index > FOUNDING_POSITION.index);
+        // Without a quorum nothing arrives, and a script may start the next member only once this is ready.
+        self.is_late_founder = has_working_side;
         if self.replicated.is_none() {
             self.store_lineage(founders, effects);
             effects.push(Effect::FoundByMajority(

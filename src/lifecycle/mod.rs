@@ -118,7 +118,7 @@ pub struct Lifecycle {
     earlier_cluster: EarlierCluster,
     /// Empty unless this member is a founder with restored data.
     earlier_restore: EarlierRestore,
-    /// Whether this member has founded its cluster in this start, beside a peer that had entries already.
+    /// Whether this member has founded its cluster in this start, beside a quorum that ran already.
     is_late_founder: bool,
     rivalry: Option<Rivalry>,
     notice: Option<RivalNotice>,
