@@ -1,11 +1,15 @@
 //! Listeners of the peer port: the one at this member's URL, and during a move the one at its former
 //! URL.
 
-use std::{mem, time::Duration};
+use std::{
+    mem,
+    net::{SocketAddr, UdpSocket},
+    time::Duration,
+};
 
 use axum::Router;
 use slog::{Logger, info, warn};
-use tokio::{sync::watch, task::spawn_blocking, time::timeout};
+use tokio::{net::lookup_host, sync::watch, task::spawn_blocking, time::timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
@@ -44,6 +48,18 @@ impl PeerPort {
     /// When the runtime cannot register the sockets.
     pub fn serve(&self, sockets: Sockets, shutdown: CancellationToken) -> Result<(), Fatal> {
         self.serve_with(sockets, ConnectionLimits::allowed().peers, Timeouts::default(), shutdown)
+    }
+
+    /// Returns whether a URL leads to one of the sockets for this member's URL.
+    pub async fn listens_at(&self, url: &str) -> bool {
+        let sockets = self.socket_urls.iter().filter_map(|url| authority(url).parse().ok());
+        let sockets: Vec<SocketAddr> = sockets.collect();
+        let is_own = |target: SocketAddr| {
+            let mut on_port = sockets.iter().filter(|socket| socket.port() == target.port());
+            on_port
+                .any(|it| it.ip() == target.ip() || (it.ip().is_unspecified() && is_local(target)))
+        };
+        lookup_host(authority(url)).await.is_ok_and(|mut targets| targets.any(is_own))
     }
 
     /// Serves the peers at this member's former URL whenever that is needed for longer than [`GRACE`].
@@ -108,6 +124,19 @@ impl PeerPort {
         listener::serve_with(acceptor, sockets, router, connections, timeouts, shutdown, reports)
             .map(drop)
     }
+}
+
+fn authority(url: &str) -> &str {
+    url.split_once("://").map_or(url, |(_, authority)| authority)
+}
+
+/// Returns whether an address is this machine's: the route to it then has it as its source. A bind would
+/// not tell, because `ip_nonlocal_bind` permits any. Connecting a UDP socket sends nothing.
+fn is_local(target: SocketAddr) -> bool {
+    let any = if target.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
+    let source =
+        UdpSocket::bind(any).and_then(|it| it.connect(target).and_then(|()| it.local_addr()));
+    target.ip().is_loopback() || source.is_ok_and(|source| source.ip() == target.ip())
 }
 
 async fn until_needless(is_needed: &mut watch::Receiver<bool>) {

@@ -187,7 +187,33 @@ impl Surveyor {
         };
         let answer = timeout(time_limit, question).await;
         let answer = answer.unwrap_or_else(|_| Err(CallError::Failed("no answer".to_owned())));
-        answer.map_err(|error| Unanswered { why: error.to_string(), presence: presence(&error) })
+        match answer {
+            Ok(report) => Ok(report),
+            Err(error) => Err(Unanswered {
+                why: error.to_string(),
+                presence: self.presence(url, &error).await,
+            }),
+        }
+    }
+
+    /// Returns what a failed hello shows of another process at its URL.
+    async fn presence(&self, url: &str, error: &CallError) -> Presence {
+        // A port with TLS answers a plain request with 400.
+        let is_untrusted =
+            matches!(error, CallError::Untrusted(_) | CallError::Refused { status: 400, .. });
+        if error.is_stranger() {
+            Presence::Stranger
+        } else if is_untrusted && !self.is_own_port(url).await {
+            Presence::Untrusted
+        } else {
+            Presence::Absent
+        }
+    }
+
+    /// Returns whether this member answers at a URL itself, as a disk does on a former peer's machine.
+    async fn is_own_port(&self, url: &str) -> bool {
+        let Some(port) = self.parts.peer_port.get() else { return false };
+        timeout(TIMEOUT, port.listens_at(url)).await.unwrap_or(false)
     }
 
     /// Asks for a report. A running member introduces itself, so that a rival can ask back.
@@ -217,16 +243,6 @@ impl Surveyor {
             answer.is_ok_and(|hello| hello.member_id == id).then_some(id)
         });
         join_all(questions).await.into_iter().flatten().collect()
-    }
-}
-
-/// Returns what a failed hello shows of the process at its URL.
-fn presence(error: &CallError) -> Presence {
-    match error {
-        _ if error.is_stranger() => Presence::Stranger,
-        // A port with TLS answers a plain request with 400.
-        CallError::Untrusted(_) | CallError::Refused { status: 400, .. } => Presence::Untrusted,
-        _ => Presence::Absent,
     }
 }
 

@@ -58,3 +58,19 @@ async fn a_member_that_a_certificate_hides_prevents_a_force_until_it_is_stopped(
     cluster.node_mut(3).start().await;
     cluster.http(3).put("key", "forced").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_on_the_port_of_a_dead_peer_does_not_prevent_its_own_force() {
+    for host in ["127.0.0.1", "0.0.0.0"] {
+        let (mut cluster, authority) = certified_cluster();
+        cluster.start_all().await;
+        (1..=3).for_each(|id| cluster.node_mut(id).kill());
+        authority.issue("member-3", expired);
+        let listener = format!("{host}:{}", cluster.node(2).peer_port);
+        let node = cluster.node_mut(3);
+        node.set("--peer-host", listener);
+        node.set("--force-new-cluster", "true");
+        node.start().await;
+        cluster.http(3).put("key", "forced").await;
+    }
+}
