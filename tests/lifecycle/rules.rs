@@ -179,7 +179,8 @@ impl World {
         voters.iter().filter(is_present).count() > voters.len() / 2
     }
 
-    /// Returns whether a member has the right to vote. An empty founder may have to wait for ever.
+    /// Returns whether a member has the right to vote. A founder may have to wait for ever if it is empty,
+    /// or has met a peer of an earlier restore. `restored_again.rs` checks that a majority ends that wait.
     fn is_entitled(&self, at: usize) -> bool {
         let machine = &self.machines[at];
         let Some((data, process)) = self.data(at).zip(machine.process.as_ref()) else {
@@ -187,7 +188,10 @@ impl World {
         };
         let is_empty =
             data.members().origin == machine::with_origin(self.founders.clone(), &[]).origin;
-        !data.is_older_copy && machine.disk.stored.marks.is_empty() && (process.runs || !is_empty)
+        let has_met_witness = self.founded_twice.contains(&data.identity.cluster_id)
+            && process.warning.contains("has run before on the same restored");
+        let may_wait = is_empty || has_met_witness;
+        !data.is_older_copy && machine.disk.stored.marks.is_empty() && (process.runs || !may_wait)
     }
 
     fn check_quorums_work(&self) {
