@@ -138,6 +138,20 @@ impl Dialer {
         Ok((pool.client.post(url_there.unwrap_or(url)), pool.lapse))
     }
 
+    /// Returns the addresses to which a URL has led at its last call. It never waits for DNS.
+    pub(crate) fn last_addresses(&self, url: &str) -> Vec<SocketAddr> {
+        let (host, Some(port)) = split_url(url) else { return Vec::new() };
+        if socket_path(url).is_some() {
+            return Vec::new();
+        }
+        // hyper asks no resolver for an IP address (`SocketAddrs::try_parse`).
+        if let Ok(ip) = host.parse() {
+            return vec![SocketAddr::new(ip, port)];
+        }
+        let found = self.0.lookups.last_addresses(host);
+        found.into_iter().map(|address| SocketAddr::new(address.ip(), port)).collect()
+    }
+
     fn client_for(&self, destination: &Destination) -> Option<Client> {
         let mut pools = self.0.by_destination.lock();
         if !pools.contains_key(destination) {

@@ -95,6 +95,12 @@ impl Lookups {
         last_found(&answers)
     }
 
+    /// Returns the addresses that the last finished lookup of a name has found, and starts none.
+    pub(super) fn last_addresses(&self, name: &str) -> Vec<SocketAddr> {
+        let answers = self.hosts.lock().get(name).map(|host| host.answer.subscribe());
+        answers.and_then(|answers| last_found(&answers).ok()).unwrap_or_default()
+    }
+
     /// Starts a lookup of a name unless one is pending. Returns a receiver that sees its answer as a change.
     fn refresh(&self, name: &str, now: Instant) -> watch::Receiver<Option<Answer>> {
         let mut hosts = self.hosts.lock();
@@ -261,6 +267,18 @@ mod tests {
         let first = lookups.addresses(NAME, now).await;
         let a_second_later = lookups.addresses(NAME, now + Duration::from_secs(1));
         assert_eq!(a_second_later.now_or_never(), Some(first));
+    }
+
+    #[tokio::test]
+    async fn the_last_addresses_cost_no_lookup() {
+        let (lookups, dns) = scripted();
+        assert_eq!(lookups.last_addresses(NAME), []);
+        assert!(lookups.hosts.lock().is_empty());
+        dns.send(address(2)).unwrap();
+        lookups.addresses(NAME, Instant::now()).await.unwrap();
+        // This lookup hangs.
+        lookups.refresh(NAME, Instant::now());
+        assert_eq!(lookups.last_addresses(NAME), [address(2)]);
     }
 
     #[tokio::test]

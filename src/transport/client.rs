@@ -194,6 +194,11 @@ impl PeerClient {
         (pin.url == url).then_some(pin.address)
     }
 
+    /// Returns the addresses to which a URL has led at its last call. It never waits for DNS.
+    pub(crate) fn last_addresses(&self, url: &str) -> Vec<SocketAddr> {
+        self.http.last_addresses(url)
+    }
+
     /// Returns a request to the peer `to`, on a shared connection.
     fn request(&self, method: Method, url: &str, path: &str, to: u64) -> RequestBuilder {
         self.http.request(method, format!("{url}{path}"), self.pinned_address(to, url))

@@ -3,17 +3,17 @@
 
 use std::{
     mem,
-    net::{SocketAddr, UdpSocket},
+    net::{IpAddr, SocketAddr, UdpSocket},
     time::Duration,
 };
 
 use axum::Router;
 use slog::{Logger, info, warn};
-use tokio::{net::lookup_host, sync::watch, task::spawn_blocking, time::timeout};
+use tokio::{sync::watch, task::spawn_blocking, time::timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    config::{Addresses, is_https},
+    config::{Addresses, is_https, split_url},
     error::Fatal,
     net::{
         listener::{self, ConnectionLimits, Reports, Sockets, Timeouts},
@@ -50,16 +50,12 @@ impl PeerPort {
         self.serve_with(sockets, ConnectionLimits::allowed().peers, Timeouts::default(), shutdown)
     }
 
-    /// Returns whether a URL leads to one of the sockets for this member's URL.
-    pub async fn listens_at(&self, url: &str) -> bool {
-        let sockets = self.socket_urls.iter().filter_map(|url| authority(url).parse().ok());
-        let sockets: Vec<SocketAddr> = sockets.collect();
-        let is_own = |target: SocketAddr| {
-            let mut on_port = sockets.iter().filter(|socket| socket.port() == target.port());
-            on_port
-                .any(|it| it.ip() == target.ip() || (it.ip().is_unspecified() && is_local(target)))
-        };
-        lookup_host(authority(url)).await.is_ok_and(|mut targets| targets.any(is_own))
+    /// Returns whether an address is that of one of the sockets for this member's URL.
+    pub fn listens_at(&self, target: SocketAddr) -> bool {
+        let sockets = self.socket_urls.iter().map(|url| split_url(url));
+        let on_port = sockets.filter(|(_, port)| *port == Some(target.port()));
+        let mut hosts = on_port.filter_map(|(host, _)| host.parse::<IpAddr>().ok());
+        hosts.any(|host| host == target.ip() || (host.is_unspecified() && is_local(target)))
     }
 
     /// Serves the peers at this member's former URL whenever that is needed for longer than [`GRACE`].
@@ -124,10 +120,6 @@ impl PeerPort {
         listener::serve_with(acceptor, sockets, router, connections, timeouts, shutdown, reports)
             .map(drop)
     }
-}
-
-fn authority(url: &str) -> &str {
-    url.split_once("://").map_or(url, |(_, authority)| authority)
 }
 
 /// Returns whether an address is this machine's: the route to it then has it as its source. A bind would

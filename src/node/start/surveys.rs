@@ -187,33 +187,31 @@ impl Surveyor {
         };
         let answer = timeout(time_limit, question).await;
         let answer = answer.unwrap_or_else(|_| Err(CallError::Failed("no answer".to_owned())));
-        match answer {
-            Ok(report) => Ok(report),
-            Err(error) => Err(Unanswered {
-                why: error.to_string(),
-                presence: self.presence(url, &error).await,
-            }),
-        }
+        answer.map_err(|error| Unanswered {
+            why: error.to_string(),
+            presence: self.presence(url, &error),
+        })
     }
 
     /// Returns what a failed hello shows of another process at its URL.
-    async fn presence(&self, url: &str, error: &CallError) -> Presence {
+    fn presence(&self, url: &str, error: &CallError) -> Presence {
         // A port with TLS answers a plain request with 400.
         let is_untrusted =
             matches!(error, CallError::Untrusted(_) | CallError::Refused { status: 400, .. });
         if error.is_stranger() {
             Presence::Stranger
-        } else if is_untrusted && !self.is_own_port(url).await {
+        } else if is_untrusted && !self.is_own_port(url) {
             Presence::Untrusted
         } else {
             Presence::Absent
         }
     }
 
-    /// Returns whether this member answers at a URL itself, as a disk does on a former peer's machine.
-    async fn is_own_port(&self, url: &str) -> bool {
+    /// Returns whether the last call to a URL has reached this member itself, as with a disk on a former
+    /// peer's machine.
+    fn is_own_port(&self, url: &str) -> bool {
         let Some(port) = self.parts.peer_port.get() else { return false };
-        timeout(TIMEOUT, port.listens_at(url)).await.unwrap_or(false)
+        self.parts.client.last_addresses(url).into_iter().any(|address| port.listens_at(address))
     }
 
     /// Asks for a report. A running member introduces itself, so that a rival can ask back.

@@ -2,7 +2,7 @@
 
 use super::{
     authority::{Authority, expired},
-    peers::{certified_cluster, certify},
+    peers::{certified_cluster, certify, list},
     process::{Cluster, DEADLINE},
 };
 
@@ -61,8 +61,11 @@ async fn a_member_that_a_certificate_hides_prevents_a_force_until_it_is_stopped(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_on_the_port_of_a_dead_peer_does_not_prevent_its_own_force() {
-    for host in ["127.0.0.1", "0.0.0.0"] {
+    let hosts = [("127.0.0.1", "127.0.0.1"), ("0.0.0.0", "127.0.0.1"), ("127.0.0.1", "localhost")];
+    for (host, listed_host) in hosts {
         let (mut cluster, authority) = certified_cluster();
+        let list = list(&cluster, "https").replace("127.0.0.1", listed_host);
+        (1..=3).for_each(|id| cluster.node_mut(id).set("--cluster", list.clone()));
         cluster.start_all().await;
         (1..=3).for_each(|id| cluster.node_mut(id).kill());
         authority.issue("member-3", expired);
