@@ -9,17 +9,20 @@ use rustls::{AlertDescription, CertificateError, Error};
 /// Returns the text of a TLS error, or `None` if the error has another cause.
 pub fn explain(error: &io::Error) -> Option<String> {
     // rustls's text for a connection that just ends is long, and contains a link.
-    if error.kind() == io::ErrorKind::UnexpectedEof {
+    if innermost(error).kind() == io::ErrorKind::UnexpectedEof {
         return Some("unexpected EOF".to_owned());
     }
-    tls_error(error).map(text).or_else(|| explain(error.get_ref()?.downcast_ref()?))
+    tls_error(error).map(text)
 }
 
 /// Returns the error of rustls inside of an I/O error.
 pub(crate) fn tls_error(error: &io::Error) -> Option<&Error> {
-    let cause = error.get_ref()?;
-    // hyper-rustls wraps the error of a handshake in a second `io::Error`.
-    cause.downcast_ref().or_else(|| tls_error(cause.downcast_ref()?))
+    innermost(error).get_ref()?.downcast_ref()
+}
+
+/// Returns the last of nested I/O errors. hyper-rustls wraps the error of a handshake in a second one.
+fn innermost(error: &io::Error) -> &io::Error {
+    error.get_ref().and_then(|cause| cause.downcast_ref()).map_or(error, innermost)
 }
 
 /// Returns the text of an error of rustls.
