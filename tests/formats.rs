@@ -17,6 +17,8 @@ mod messages;
 mod names;
 #[path = "formats/refusals.rs"]
 mod refusals;
+#[path = "formats/replica.rs"]
+mod replica;
 #[path = "formats/replication.rs"]
 mod replication;
 #[path = "formats/samples.rs"]
