@@ -158,9 +158,8 @@ impl Admissions {
         if is_sound(holder.id) && !mutant!(DisplaceRunningMember) {
             return AdmissionStep::Refuse(format!("member {shown} still runs"));
         }
-        let voters = machine::conf_state(&evidence.members).voters;
-        let others = voters.iter().filter(|id| **id != holder.id && is_sound(**id)).count();
-        if others <= voters.len() / 2 && !mutant!(ReplaceWithoutQuorum) {
+        let is_sound_other = |voter: &Member| voter.id != holder.id && is_sound(voter.id);
+        if !evidence.members.has_majority(is_sound_other) && !mutant!(ReplaceWithoutQuorum) {
             return AdmissionStep::Refuse(format!("no quorum runs without member {shown}"));
         }
         let count = self.additions.iter().filter(|it| it.peer_url == holder.peer_url).count();

@@ -8,7 +8,6 @@
 use std::collections::BTreeMap;
 
 use super::{MAX_CONTACTS, Report, Survey};
-use crate::machine;
 
 /// Witnesses that a restored founder has met in this start, by URL. They are remembered, because one may
 /// be silent at the moment when a late founder appears.
@@ -42,13 +41,12 @@ impl EarlierRestore {
                 && peer.lineage.fits(&own.lineage)
                 && !peer.has_withdrawn()
         });
-        let voters = machine::conf_state(own.members()).voters;
         let is_outvoted = |witness: &Report| {
             let counting = agreeing
                 .clone()
                 .filter(|peer| is_restored_again(peer, witness) || mutant!(CountLateFounder));
-            let counts = |id: &&u64| counting.clone().any(|peer| peer.hello.member_id == **id);
-            voters.iter().filter(counts).count() > voters.len() / 2
+            own.members()
+                .has_majority(|voter| counting.clone().any(|it| it.hello.member_id == voter.id))
         };
         self.0.iter().find(|(_, witness)| !is_outvoted(witness)).map(|(url, _)| url.as_str())
     }
@@ -58,4 +56,34 @@ impl EarlierRestore {
 fn is_restored_again(founder: &Report, witness: &Report) -> bool {
     let known = witness.incarnation_of(founder.hello.member_id);
     known.is_some_and(|known| known != founder.hello.incarnation)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        machine,
+        proto::{FoundingHello, Member, Members},
+    };
+
+    /// Returns the report of a member whose data know member 1 under this incarnation.
+    fn report(member_id: u64, incarnation: u64) -> Report {
+        let founders = Members { cluster_id: 7, ..Members::default() };
+        let mut members = machine::with_origin(founders, b"restored");
+        members.members.push(Member { id: 1, incarnation, ..Member::default() });
+        let members = Some(members);
+        Report::new(FoundingHello { member_id, incarnation, members, ..Default::default() }, None)
+    }
+
+    #[test]
+    fn callers_cannot_make_a_founder_remember_witnesses_without_bound() {
+        let own = report(1, 20);
+        let mut earlier = EarlierRestore::default();
+        for port in 0..2 * MAX_CONTACTS {
+            let mut survey = Survey::default();
+            survey.add(format!("http://caller:{port}"), Ok(report(2, 10)));
+            earlier.learn(&own, &survey);
+        }
+        assert_eq!(earlier.0.len(), MAX_CONTACTS);
+    }
 }

@@ -133,7 +133,7 @@ impl Lifecycle {
     /// Returns whether this member must wait before it follows a side that has no quorum without it.
     /// That side may have missed its whole earlier life, and the writes that it made with another voter.
     fn awaits_voters(&self, members: &Members, survey: &Survey, effects: &mut Vec<Effect>) -> bool {
-        let others = members.members.iter().filter(|it| !it.learner && it.id != self.options.id);
+        let others = members.voters().filter(|it| it.id != self.options.id);
         let causes = Vec::from_iter(others.filter_map(|it| absent_voter(it, members, survey)));
         let must_wait = self.is_homeless() && !causes.is_empty() && !mutant!(FollowWithoutAll);
         if must_wait {
@@ -541,10 +541,12 @@ fn absent_founders(own: &Report, survey: &Survey, needs_all: bool) -> Option<Str
         };
         absent.insert(format!("{url} ({why})"));
     }
-    let voters = machine::conf_state(founders).voters;
-    let count = voters.iter().filter(|id| agreed.contains(id)).count();
-    let needed = if needs_all { voters.len() } else { voters.len() / 2 + 1 };
-    (count < needed).then(|| Vec::from_iter(absent).join(", "))
+    let has_agreed = |voter: &Member| agreed.contains(&voter.id);
+    let are_enough = match needs_all {
+        true => founders.voters().all(has_agreed),
+        false => founders.has_majority(has_agreed),
+    };
+    (!are_enough).then(|| Vec::from_iter(absent).join(", "))
 }
 
 /// Returns a voter's URL and why it does not count, unless it answers as a member of this cluster or of

@@ -262,12 +262,11 @@ impl Lifecycle {
 
 /// Returns whether so many voters ask for a new place that the rest can never be a quorum.
 fn has_lost_majority(own: &Report, survey: &Survey) -> bool {
-    let is_lost = |member: &&Member| {
+    let is_lost = |member: &Member| {
         let report = survey.answer(&member.peer_url).and_then(Result::ok);
         report.is_some_and(|report| report.hello.ticket != 0 && report.has_no_part())
     };
-    let voters = || own.members().members.iter().filter(|member| !member.learner);
     // Founders that are about to follow the first have no data either.
     own.hello.applied_index > FOUNDING_POSITION.index
-        && 2 * voters().filter(is_lost).count() >= voters().count()
+        && !own.members().has_majority(|voter| !is_lost(voter))
 }

@@ -268,9 +268,9 @@ impl Survey {
         let Some(newest) = side.clone().max_by_key(|report| report.hello.applied_index) else {
             return false;
         };
-        let voters = machine::conf_state(newest.members()).voters;
         let present = side.filter(|report| counts(report) && !report.has_withdrawn());
-        let has_answered = |id: &&u64| present.clone().any(|it| it.hello.member_id == **id);
-        voters.iter().filter(has_answered).count() > voters.len() / 2
+        newest
+            .members()
+            .has_majority(|voter| present.clone().any(|it| it.hello.member_id == voter.id))
     }
 }

@@ -71,7 +71,7 @@ impl Import {
             let what = format!("--data-dir {} lies among etcd's files", self.data_dir.display());
             return Err(Fatal::new(what, "name a directory outside of `member`"));
         }
-        let lock = lock_database(&self.source)?;
+        let lock = lock_against_etcd(&self.source)?;
         let (own_id, (members, imported, alarms)) =
             MemberDir::new(&self.data_dir)?.create(|dir| {
                 let source = EtcdDir::read(&self.source, self.wal_dir.as_deref(), lock)?;
@@ -109,8 +109,7 @@ impl Import {
 /// Returns whether a majority of the voters has a name, which an added member gets at its first start.
 /// Only members with data count at the founding.
 fn has_started_majority(members: &Members) -> bool {
-    let voters = members.members.iter().filter(|member| !member.learner);
-    2 * voters.clone().filter(|member| !member.name.is_empty()).count() > voters.count()
+    members.has_majority(|voter| !voter.name.is_empty())
 }
 
 /// Returns the remedy for a database without a log that fits it. The database may be the newest copy, and
@@ -128,7 +127,7 @@ fn remedy_without_log(database: &Path) -> String {
 }
 
 /// Opens the database in a data directory of etcd, and locks it against a start of etcd.
-fn lock_database(root: &Path) -> Result<File, Fatal> {
+fn lock_against_etcd(root: &Path) -> Result<File, Fatal> {
     let database = root.join(DATABASE);
     let lock = File::open(&database).map_err(|cause| {
         let what = format!("cannot open {}: {cause}", database.display());
@@ -155,7 +154,7 @@ impl EtcdDir {
     /// # Errors
     /// Fails if the files are missing, damaged, or in use.
     pub fn open(root: &Path, wal_dir: Option<&Path>) -> Result<Self, Fatal> {
-        Self::read(root, wal_dir, lock_database(root)?)
+        Self::read(root, wal_dir, lock_against_etcd(root)?)
     }
 
     fn read(root: &Path, wal_dir: Option<&Path>, lock: File) -> Result<Self, Fatal> {

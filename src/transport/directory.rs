@@ -447,16 +447,14 @@ impl Directory {
     /// connections: they reach it with TLS, and it reaches them with TLS.
     pub fn has_quorum_with_tls(&self) -> bool {
         let sources = self.shared.sources.lock();
-        let voters = || sources.applied.members.iter().filter(|member| !member.learner);
         let is_secure = |member: &Member| {
             sources.addresses.get(&member.id).is_some_and(|address| address.calls_with_tls)
                 && sources.reached(member.id).is_some_and(is_https)
                 && self.connected_for(member.id).is_some()
         };
         let own = self.shared.identity.member_id;
-        let secure = voters().filter(|member| member.id == own || is_secure(member));
         let is_connected = |member: &&Member| self.connected_for(member.id).is_some();
-        2 * secure.count() > voters().count()
+        sources.applied.has_majority(|voter| voter.id == own || is_secure(voter))
             && sources.applied.members.iter().filter(is_connected).all(is_secure)
     }
 

@@ -1,7 +1,7 @@
-//! A member's id and its lists of URLs. The first URL of each list has a field of its own, which
-//! members of every version read.
+//! A member's id and its lists of URLs, and the voters among the members. The first URL of each list has
+//! a field of its own, which members of every version read.
 
-use crate::Member;
+use crate::{Member, Members};
 
 /// Returns whether an id is one of metastore's small numbers, and not one of etcd's hashes.
 pub fn is_small_id(id: u64) -> bool {
@@ -36,5 +36,17 @@ impl Member {
     /// Returns whether this member is a learner until an operator promotes it.
     pub fn stays_learner(&self) -> bool {
         self.learner && !self.promote_when_caught_up
+    }
+}
+
+impl Members {
+    /// Returns the members that are no learners.
+    pub fn voters(&self) -> impl Iterator<Item = &Member> {
+        self.members.iter().filter(|member| !member.learner)
+    }
+
+    /// Returns whether more than half of the voters count.
+    pub fn has_majority(&self, counts: impl Fn(&Member) -> bool) -> bool {
+        self.voters().filter(|voter| counts(voter)).count() > self.voters().count() / 2
     }
 }

@@ -124,7 +124,7 @@ pub(super) fn promote(members: &Members, id: u64) -> Decision {
 /// Removes a member; its id can never be used again.
 pub(super) fn remove(members: &Members, id: u64) -> Decision {
     let Some(present) = member(members, id) else { return not_found(id) };
-    let voters = members.members.iter().filter(|member| !member.learner).count();
+    let voters = members.voters().count();
     if !present.learner && voters == 1 {
         return conflict(format!("member {id} is the last voter"));
     }
