@@ -316,14 +316,16 @@ fn parting(rival: &Report, own: &Report) -> &'static str {
     }
 }
 
-pub(super) fn rival_with_quorum(rival: &Report, own: &Report) -> String {
+/// Names the `reporter` of a rival that this member cannot call, because an operator may fail to, too.
+pub(super) fn rival_with_quorum(rival: &Report, own: &Report, reporter: Option<&Report>) -> String {
+    let source = reporter.map_or_else(String::new, |peer| format!(", says {}", place(peer)));
     // A force does nothing to a cluster of one, which needs none.
     let alone = match own.members().members.len() {
         1 => String::new(),
         _ => format!("to go on from this member alone, {RECOVER}; "),
     };
     format!(
-        "{}, and a quorum; this member acknowledges nothing meanwhile; {KEEP}; stop all members \
+        "{}, and a quorum{source}; this member acknowledges nothing meanwhile; {KEEP}; stop all members \
          of the side that is wrong, and the other side serves by itself if it has a quorum; \
          {alone}{CHANGE_SIDES}",
         two_sides(rival, own)

@@ -149,13 +149,15 @@ impl Lifecycle {
         let has_quorum = survey.has_quorum(own, Some(own)) || mutant!(ServeBesideRival);
         let working =
             rivals.clone().filter(|it| survey.has_quorum(it, None) || mutant!(YieldWithoutQuorum));
-        let threat = working.chain(&reported).find(|rival| {
+        let reached = working.map(|rival| (rival, None));
+        let reported = reported.iter().map(|(rival, reporter)| (rival, Some(*reporter)));
+        let threat = reached.chain(reported).find(|(rival, _)| {
             self.can_rank_rivals()
                 && !(has_quorum && (outranking(own, rival).is_some() || mutant!(ServeBesideRival)))
         });
         let former = self.former_cluster(&self.own_urls(), own, survey);
         let cause = threat
-            .map(|rival| (rival, advice::rival_with_quorum(rival, own)))
+            .map(|(rival, reporter)| (rival, advice::rival_with_quorum(rival, own, reporter)))
             .or_else(|| former.map(|peer| (peer, advice::listed_elsewhere(peer, own))));
         if let Some((rival, _)) = cause {
             // The next start must find the rival before it serves.

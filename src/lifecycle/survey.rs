@@ -231,11 +231,14 @@ impl Survey {
         self.running(None).filter(|report| report.is_on_side_of(member))
     }
 
-    /// Returns the rivals with a quorum that the peers on this one's side have reached.
-    pub(super) fn reported_rivals(&self, member: &Report) -> Vec<Report> {
-        let reported = self.side_of(member).filter_map(|peer| peer.hello.rival.as_deref());
-        let rivals = reported.map(|hello| Report::new(hello.clone(), None));
-        rivals.filter(|rival| rival.is_rival_of(member) && !mutant!(IgnoreReportedRival)).collect()
+    /// Returns the rivals with a quorum that the peers on this one's side have reached, each with that peer.
+    pub(super) fn reported_rivals(&self, member: &Report) -> Vec<(Report, &Report)> {
+        let rivals = self.side_of(member).filter_map(|peer| {
+            Some((Report::new(peer.hello.rival.as_deref()?.clone(), None), peer))
+        });
+        rivals
+            .filter(|(rival, _)| rival.is_rival_of(member) && !mutant!(IgnoreReportedRival))
+            .collect()
     }
 
     /// Returns the members on this one's side that take themselves for the leader, with their URLs.
