@@ -2,11 +2,13 @@
 
 use std::{fs, net::TcpListener};
 
+use axum::Router;
 use metastore::{
     machine::command,
     proto::{Command, RemoveMember, RequestId, command::Op},
     raftlog::{LogWriter, Persist, Recovered},
     storage::rocks::{Budget, Kind, RocksEngine},
+    version::PROTOCOL,
 };
 use raft::eraftpb::{Entry, EntryType};
 use reqwest::Method;
@@ -14,8 +16,8 @@ use serde_json::{Value, json};
 
 use crate::etcd_command_line::{Running, files::installed, process::eventually, site::Site};
 
-const FORCE: &str = "--force-new-cluster";
-const EXISTING: &str = "--initial-cluster-state=existing";
+pub const FORCE: &str = "--force-new-cluster";
+pub const EXISTING: &str = "--initial-cluster-state=existing";
 const LENIENT: &str = "--strict-reconfig-check=false";
 const FOUNDED_TWICE: &str = "the cluster was founded twice";
 const SUPERSEDED: &str = "that another member has made with --force-new-cluster";
@@ -28,13 +30,13 @@ async fn found<const N: usize>(site: &Site, members: [usize; N], value: &str) ->
 }
 
 /// Puts a value, and then another key. A member stores its commit index with its next entry.
-async fn put_durably(site: &Site, member: usize, value: &str) {
+pub async fn put_durably(site: &Site, member: usize, value: &str) {
     site.endpoint(member).put("key", value).await;
     site.endpoint(member).put("next", "").await;
 }
 
 /// Waits until a member is in doubt for this cause, and checks that it acknowledges nothing.
-async fn doubts(site: &Site, member: usize, cause: &str) {
+pub async fn doubts(site: &Site, member: usize, cause: &str) {
     let endpoint = site.endpoint(member);
     eventually(cause, async || {
         let status = endpoint.try_status().await.filter(|status| status["role"] != "forming")?;
@@ -60,7 +62,7 @@ async fn status_number(site: &Site, member: usize, field: &str) -> u64 {
 }
 
 /// Waits until a member serves this value.
-async fn serves(site: &Site, member: usize, value: &str) {
+pub async fn serves(site: &Site, member: usize, value: &str) {
     let endpoint = site.endpoint(member);
     eventually("readiness", async || (endpoint.readyz().await == Some(200)).then_some(())).await;
     assert_eq!(endpoint.get("key").await.as_deref(), Some(value));
@@ -286,6 +288,19 @@ async fn a_force_spares_a_running_majority_and_a_mistaken_one_can_be_corrected()
     assert_eq!(stale_value(&site, 0).await, "old");
     serves(&site, 1, "newest").await;
     assert!(status_number(&site, 1, "term").await > status_number(&site, 0, "term").await);
+}
+
+#[tokio::test]
+async fn a_force_is_refused_beside_a_peer_without_a_common_protocol() {
+    let site = Site::new();
+    drop(found(&site, [0, 1], "value").await);
+    let protocol = [("x-metastore-protocol", (PROTOCOL.newest() + 1).to_string())];
+    let newer_peer = Router::new().fallback(async move || protocol);
+    let listener = tokio::net::TcpListener::bind(site.peer_url(1).replace("http://", "")).await;
+    tokio::spawn(axum::serve(listener.expect("a free port"), newer_peer).into_future());
+
+    site.refuses(0, &[FORCE], "a majority of the cluster may run").await;
+    assert!(site.log(0).contains("upgrade this member"), "{}", site.log(0));
 }
 
 #[tokio::test]

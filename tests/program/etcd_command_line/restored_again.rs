@@ -1,0 +1,47 @@
+//! A member that is restored a second time, as by a script that does so whenever `member` is missing.
+
+use crate::etcd_command_line::{
+    files::installed,
+    forks::{put_durably, serves},
+    process::eventually,
+    site::Site,
+};
+
+fn restore(site: &Site, tool: &str, member: usize) {
+    let line = format!(
+        "snapshot restore backup.db --data-dir m{member}.etcd --name m{member} {} \
+         --initial-advertise-peer-urls {}",
+        site.cluster(3),
+        site.peer_url(member)
+    );
+    site.tool(tool, &line).expect("restore");
+}
+
+#[tokio::test]
+async fn a_member_that_is_restored_again_hides_no_writes_with_a_late_founder() {
+    let Some(tool) = installed(&["etcdutl", "etcdctl"]) else { return };
+    let site = Site::new();
+    let source = site.serve(3, &[]).await;
+    site.endpoint(3).put("key", "restored").await;
+    site.save(3, "backup.db");
+    drop(source);
+    (0..3).for_each(|member| restore(&site, tool, member));
+    let [witness, second] = site.found([0, 1]).await;
+    put_durably(&site, 0, "newer").await;
+
+    drop(second);
+    site.wipe(1);
+    restore(&site, tool, 1);
+    let _restored_again = site.start(1, &[]);
+    site.logged(1, "has run before on the same restored or imported data").await;
+
+    // Without the witness, the two would be a majority of founders with the same data.
+    drop(witness);
+    let _late = site.start(2, &[]);
+    let has_founded =
+        async || site.endpoint(2).try_status().await.filter(|status| status["role"] != "forming");
+    eventually("the late founder's start", has_founded).await;
+    let _witness = site.start(0, &[]);
+    serves(&site, 2, "newer").await;
+    assert!(!site.log(1).contains("ready to serve"), "{}", site.log(1));
+}
