@@ -63,11 +63,12 @@ impl Lifecycle {
         if let Some(peer) = working.clone().find(is_own_side) {
             return effects.push(Effect::Refuse(advice::force_beside_quorum(peer)));
         }
-        // One hidden member is enough: it may have a quorum with members that were added since.
-        let others = self.members().iter().filter(|member| member.id != id);
-        let mut hidden = others.filter_map(|member| survey.hidden(member));
+        // One hidden process is enough: it may have a quorum with members that were added since.
+        // The own URLs may lead back to this member, through NAT or a proxy.
+        let own_urls = self.own_urls();
+        let mut hidden = survey.hidden().filter(|(url, _)| !own_urls.contains(url));
         if let Some((url, why)) = hidden.next().filter(|_| !mutant!(ForceBesideHiddenMember)) {
-            return effects.push(Effect::Refuse(advice::force_beside_hidden_member(&url, why)));
+            return effects.push(Effect::Refuse(advice::force_beside_hidden_member(url, why)));
         }
         if !self.take_turn(&own, survey, effects) {
             return;

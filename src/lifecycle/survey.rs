@@ -205,10 +205,10 @@ impl Survey {
         self.answer(url)?.ok().filter(|report| report.hello.cluster_id != 0 && !report.is_etcd())
     }
 
-    /// Returns a URL of a member at which a process runs but gave no report, with the reason.
-    pub(super) fn hidden(&self, member: &Member) -> Option<(String, &str)> {
-        member.peer_urls().into_iter().find_map(|url| {
-            let failure = self.answer(&url)?.err()?;
+    /// Returns the URLs at which a process runs but gave no report, each with the reason.
+    pub(super) fn hidden(&self) -> impl Iterator<Item = (&String, &str)> {
+        self.0.iter().filter_map(|(url, answer)| {
+            let failure = answer.as_ref().err()?;
             (failure.presence != Presence::Absent).then_some((url, failure.why.as_str()))
         })
     }

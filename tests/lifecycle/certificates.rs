@@ -1,12 +1,14 @@
 //! Members that run, but cannot ask each other because of their certificates.
 
+use metastore::lifecycle::Event;
+
 use super::{
     SHAPES, Shape,
     actions::Action,
     empty, grown,
     misplaced::apply,
     walks::walk_all,
-    world::{Partition, World},
+    world::{Partition, World, url},
 };
 
 /// Returns empty machines, between which each cut is a refused certificate.
@@ -74,5 +76,30 @@ fn a_force_ends_no_hidden_majority_that_has_replaced_a_member_since() {
         world.reunite();
         world.settle();
         assert!((1..4).all(|at| world.serves(at)), "rule 2, unanimous: {is_unanimous}");
+    }
+}
+
+/// Members that have changed to TLS at other URLs still call a former peer without it.
+#[test]
+fn a_force_ends_no_hidden_majority_that_only_calls() {
+    for is_unanimous in [false, true] {
+        let mut world = with_certificates((5, 3, is_unanimous));
+        (0..3).for_each(|at| apply(&mut world, Action::Start, at));
+        apply(&mut world, Action::Stop, 2);
+        (3..5).for_each(|at| apply(&mut world, Action::Add, at));
+        for former in 0..2 {
+            apply(&mut world, Action::Remove, former);
+            world.machines[former].process = None;
+        }
+        apply(&mut world, Action::Cut, 2);
+
+        world.machines[2].flags.force = true;
+        world.launch(2);
+        let cluster_id = world.data_mut(3).identity.cluster_id;
+        world.deliver(2, Event::Called(cluster_id, url(3)));
+        world.settle();
+        world.reunite();
+        world.settle();
+        assert!((2..5).all(|at| world.serves(at)), "rule 2, unanimous: {is_unanimous}");
     }
 }
