@@ -17,12 +17,10 @@ pub(super) struct EarlierRestore(BTreeMap<String, Report>);
 impl EarlierRestore {
     /// Adds the witnesses that a survey shows.
     pub fn learn(&mut self, own: &Report, survey: &Survey) {
-        // Lineages are compared, because damaged data report nothing else. No late founder can follow
-        // a forced peer, so that is no witness.
+        // Lineages are compared, because damaged data report nothing else.
         let witnesses = survey.reports().filter(|(_, peer)| {
             peer.lineage.has_origin()
                 && peer.lineage.shares_origin(&own.lineage)
-                && peer.lineage.fork() == own.lineage.fork()
                 && peer.hello.member_id != own.hello.member_id
                 && is_restored_again(own, peer)
         });

@@ -41,6 +41,13 @@ impl Lifecycle {
         Ok(())
     }
 
+    /// Returns the cluster id and the URLs with which a waiting founder that has data introduces itself.
+    /// An empty founder whose flags lack it must learn of those data before it founds a cluster.
+    pub fn introduction(&self) -> Option<(u64, Vec<String>)> {
+        let founders = self.founders().filter(|_| self.replicated.is_some())?;
+        Some((founders.cluster_id, self.own_urls()))
+    }
+
     /// Founds the cluster once a majority of the voters is known to start from the same state.
     pub(super) fn found_by_majority(
         &mut self,
@@ -103,7 +110,10 @@ impl Lifecycle {
             None => self.awaits_founders(&own, survey, effects),
             Some(peer) => !has_working_side && self.awaits_voters(peer.members(), survey, effects),
         };
-        if must_wait {
+        // Flags and restored data lack the members that were added later, so only a call shows those.
+        // A sole founder does not wait, because tests and tools start so many.
+        let may_miss_caller = self.awaits_callers && founders.members.len() > 1;
+        if must_wait || (may_miss_caller && !has_working_side && !mutant!(FoundBeforeCallers)) {
             return;
         }
         // Without a quorum nothing arrives, and a script may start the next member only once this is ready.
@@ -121,13 +131,9 @@ impl Lifecycle {
     /// Returns whether this member must wait before it is the first to found the cluster.
     fn awaits_founders(&self, own: &Report, survey: &Survey, effects: &mut Vec<Effect>) -> bool {
         let needs_all = self.is_homeless() && !mutant!(FoundWithoutAll);
-        if let Some(absent) = absent_founders(own, survey, needs_all) {
-            effects.push(Effect::Warn(format!("the cluster is forming: waiting for {absent}")));
-            return true;
-        }
-        // The flags of wiped founders lack the members that were added later, so only a call
-        // shows those. A sole founder does not wait, because tests and tools start so many.
-        self.awaits_callers && self.replicated.is_none() && own.members().members.len() > 1
+        let Some(absent) = absent_founders(own, survey, needs_all) else { return false };
+        effects.push(Effect::Warn(format!("the cluster is forming: waiting for {absent}")));
+        true
     }
 
     /// Returns whether this member must wait before it follows a side that has no quorum without it.
@@ -502,14 +508,18 @@ fn silence<'a>(survey: &'a Survey, url: &str) -> &'a str {
     }
 }
 
-/// Returns the URL of a founder that waits with restored data. Its cluster id does not matter, because
-/// the restore may have been given another token.
+/// Returns the URL of a founder that waits with restored data, if one of the two lists the other. Its
+/// cluster id does not matter, because the restore may have been given another token.
 fn restored_founder(own: &Report, survey: &Survey) -> Option<String> {
     let is_restored = |peer: &Report| {
         peer.hello.cluster_id == 0 && peer.members().cluster_id != 0 && !peer.is_blank_founding()
     };
-    let mut urls = entries(&own.members().members).map(|entry| entry.url);
-    urls.find(|url| survey.answer(url).and_then(Result::ok).is_some_and(is_restored))
+    let own_urls = machine::member(own.members(), own.hello.member_id)?.peer_urls();
+    let is_related = |url: &String, peer: &Report| {
+        own.listed_urls().contains(url) || own_urls.iter().any(|it| peer.listed_urls().contains(it))
+    };
+    let found = survey.reports().find(|(url, peer)| is_restored(peer) && is_related(url, peer));
+    found.map(|(url, _)| url.clone())
 }
 
 /// Returns the founders that do not count and why, unless enough agree with this one: all of them

@@ -235,6 +235,18 @@ impl PeerClient {
         hello_answer(headers::with_urls(request, own.announced_urls())).await
     }
 
+    /// Like [`hello_from`](Self::hello_from), for a founder that still waits. It names no id, so that the
+    /// peer sends no messages for that id to these URLs.
+    pub(crate) async fn hello_from_founder(
+        &self,
+        url: &str,
+        cluster_id: u64,
+        own_urls: Vec<String>,
+    ) -> Result<FoundingHello, CallError> {
+        let request = self.hello_request(url).header(CLUSTER, cluster_id);
+        hello_answer(headers::with_urls(request, own_urls)).await
+    }
+
     /// Returns the cluster of the peer, if that is a real etcd and answers within two seconds.
     pub(crate) async fn etcd_members(&self, url: &str) -> Option<Members> {
         let request = self.http.get(format!("{url}/members")).timeout(QUESTION_TIMEOUT);

@@ -61,6 +61,46 @@ fn a_late_founder_that_was_removed_does_not_count() {
 }
 
 #[test]
+fn a_witness_that_was_forced_counts() {
+    let mut world = restored(3, 2, Action::Restore);
+    apply(&mut world, Action::Force, 0);
+    // A cluster of one would have a quorum, and refuse the others.
+    apply(&mut world, Action::Add, 1);
+    apply(&mut world, Action::Stop, 1);
+    assert_no_second_founding(world);
+}
+
+#[test]
+fn a_witness_that_no_founder_lists_has_time_to_call() {
+    for is_late_founder_removed in [false, true] {
+        let mut world = empty((4, 3, false));
+        (0..3)
+            .for_each(|at| assert!(world.act(Action::Restore, at) && world.act(Action::Stop, at)));
+        (0..2).for_each(|at| apply(&mut world, Action::Start, at));
+        apply(&mut world, Action::Add, 3);
+        apply(&mut world, Action::Remove, 1);
+        if is_late_founder_removed {
+            apply(&mut world, Action::Remove, 2);
+        }
+        let written = world.data_mut(3).clone();
+        (0..2).for_each(|at| world.machines[at].process = None);
+
+        world.caller_wait = 3;
+        assert!(world.act(Action::Start, 2));
+        // Nobody calls a founder that was removed, so its own wait is over when the other one starts.
+        if is_late_founder_removed {
+            world.settle();
+        }
+        assert!(world.act(Action::Restore, 0));
+        [2, 0].into_iter().for_each(|at| world.survey(at));
+        world.write_through(0);
+        world.settle();
+        let hides_writes = world.serves(2) && !written.is_prefix_of(&world.data_mut(2).log);
+        assert!(!hides_writes, "removed: {is_late_founder_removed}");
+    }
+}
+
+#[test]
 fn a_witness_with_damaged_data_counts() {
     let mut world = restored(3, 2, Action::Restore).with_healing();
     apply(&mut world, Action::Damage, 0);
@@ -99,14 +139,27 @@ fn a_majority_that_is_restored_again_starts_beside_a_leftover() {
 fn both_remedies_for_a_member_that_is_restored_again_work() {
     let mut waiting = restored(3, 2, Action::Restore);
     apply(&mut waiting, Action::Start, 0);
+    let written = waiting.data_mut(0).clone();
     apply(&mut waiting, Action::Restore, 1);
     assert!(waiting.process_mut(1).warning.contains("has run before"), "rule 3");
 
     let mut world = waiting.clone();
-    apply(&mut world, Action::Restore, 0);
-    assert!(world.serves(0) && world.serves(1));
+    apply(&mut world, Action::Start, 2);
+    assert!(world.serves(2) && written.is_prefix_of(&world.data_mut(2).log));
 
     let mut world = waiting;
+    world.stop_all();
+    world.all().for_each(|at| apply(&mut world, Action::Restore, at));
+    assert!(
+        world.all().all(|at| world.serves(at)) && !written.is_prefix_of(&world.data_mut(0).log)
+    );
+}
+
+#[test]
+fn only_a_restart_forgets_a_witness() {
+    let mut world = restored(3, 2, Action::Restore);
+    apply(&mut world, Action::Start, 0);
+    apply(&mut world, Action::Restore, 1);
     apply(&mut world, Action::Stop, 0);
     apply(&mut world, Action::Start, 2);
     assert!(!world.serves(1), "the witness may only be restarting");

@@ -342,7 +342,9 @@ impl World {
     /// Adds the answer from one URL to the survey of a process.
     pub fn ask(&mut self, at: usize, peer_url: String, survey: &mut Survey) {
         let runs = self.process_mut(at).runs;
-        let caller = self.data(at).filter(|_| runs).map(|data| data.identity.cluster_id);
+        let introduces_itself = runs || self.lifecycle(at).introduction().is_some();
+        let caller =
+            self.data(at).filter(|_| introduces_itself).map(|data| data.identity.cluster_id);
         let peer = machine_at(&peer_url);
         let presence =
             if self.distrusts(at, peer) { Presence::Untrusted } else { Presence::Absent };

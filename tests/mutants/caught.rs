@@ -293,7 +293,7 @@ impl Check {
             }
             Mutant::OvertakeLowerClaim => Self::OverlappingForces,
             Mutant::ForceBesideHiddenMember => Self::Certificates,
-            Mutant::CountLateFounder => Self::RestoredAgain,
+            Mutant::CountLateFounder | Mutant::FoundBeforeCallers => Self::RestoredAgain,
             Mutant::TakeIdFromLeftover
             | Mutant::TakeIdFromOlderList
             | Mutant::TakeIdFromStranger => Self::Listings,

@@ -21,7 +21,7 @@ mod moves;
 mod one_way;
 mod own_layout;
 mod pages;
-mod restored_again;
+mod partial_restores;
 mod root_password;
 mod site;
 mod slow_sources;

@@ -170,6 +170,8 @@ mutants! {
     FoundBesideOtherId,
     /// A member that was restored a second time founds its cluster again with one that starts late.
     CountLateFounder,
+    /// A founder completes a quorum before members that it does not list have had time to call.
+    FoundBeforeCallers,
     /// A side without a quorum notifies its rivals.
     NotifyWithoutQuorum,
     /// A member in doubt does not name its rival to the others of its side.

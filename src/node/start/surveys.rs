@@ -26,7 +26,7 @@ const FORMING_PAUSE: Duration = Duration::from_millis(100);
 /// member that missed a peer at its start asks again before it votes.
 const RUNNING_PAUSE: Duration = Duration::from_millis(500);
 
-/// Time for which a founder without data, or a force, awaits callers. A member that misses a peer tries
+/// Time for which a founder or a force awaits callers. A member that misses a peer tries
 /// to open a stream to it at least once a second.
 const CALLER_WAIT: Duration = Duration::from_millis(1500);
 
@@ -214,10 +214,15 @@ impl Surveyor {
         self.parts.client.last_addresses(url).into_iter().any(|address| port.listens_at(address))
     }
 
-    /// Asks for a report. A running member introduces itself, so that a rival can ask back.
+    /// Asks for a report. A running member and a restored founder introduce themselves, so that the peer
+    /// can ask back.
     async fn hello(&self, url: &str) -> Result<FoundingHello, CallError> {
         let Ok(running) = self.parts.handle.joined() else {
-            return self.parts.client.hello(url).await;
+            let client = &self.parts.client;
+            return match self.parts.lifecycle.ask(Lifecycle::introduction) {
+                Some((cluster_id, urls)) => client.hello_from_founder(url, cluster_id, urls).await,
+                None => client.hello(url).await,
+            };
         };
         let directory = &running.directory;
         let hello = self.parts.client.hello_from(url, directory).await?;

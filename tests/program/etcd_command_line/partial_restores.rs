@@ -1,4 +1,4 @@
-//! A member that is restored a second time, as by a script that does so whenever `member` is missing.
+//! Restores that leave founders with different data: one is restored a second time, or not at all.
 
 use crate::etcd_command_line::{
     files::installed,
@@ -6,6 +6,12 @@ use crate::etcd_command_line::{
     process::eventually,
     site::Site,
 };
+
+async fn save_backup(site: &Site) {
+    let _source = site.serve(3, &[]).await;
+    site.endpoint(3).put("key", "restored").await;
+    site.save(3, "backup.db");
+}
 
 fn restore(site: &Site, tool: &str, member: usize) {
     let line = format!(
@@ -21,10 +27,7 @@ fn restore(site: &Site, tool: &str, member: usize) {
 async fn a_member_that_is_restored_again_hides_no_writes_with_a_late_founder() {
     let Some(tool) = installed(&["etcdutl", "etcdctl"]) else { return };
     let site = Site::new();
-    let source = site.serve(3, &[]).await;
-    site.endpoint(3).put("key", "restored").await;
-    site.save(3, "backup.db");
-    drop(source);
+    save_backup(&site).await;
     (0..3).for_each(|member| restore(&site, tool, member));
     let [witness, second] = site.found([0, 1]).await;
     put_durably(&site, 0, "newer").await;
@@ -44,4 +47,20 @@ async fn a_member_that_is_restored_again_hides_no_writes_with_a_late_founder() {
     let _witness = site.start(0, &[]);
     serves(&site, 2, "newer").await;
     assert!(!site.log(1).contains("ready to serve"), "{}", site.log(1));
+}
+
+#[tokio::test]
+async fn an_empty_founder_waits_for_a_restored_member_that_only_calls() {
+    let Some(tool) = installed(&["etcdutl", "etcdctl"]) else { return };
+    let site = Site::new();
+    save_backup(&site).await;
+    restore(&site, tool, 1);
+    let _restored = site.start(1, &[]);
+    site.logged(1, "the cluster is forming").await;
+
+    // The flags are those of the time before the cluster grew.
+    let list = format!("--initial-cluster=m0={},m3={}", site.peer_url(0), site.peer_url(3));
+    let _empty = site.start(0, &[&list]);
+    let warning = format!("waiting for {} (it has restored or imported data", site.peer_url(1));
+    site.logged(0, &warning).await;
 }
