@@ -412,7 +412,7 @@ impl Args {
             etcd_member: None,
             host,
             port: self.port,
-            data_dir: self.data_dir,
+            data_dir: config::without_missing_dirs(&self.data_dir),
             snapshot_count: self.snapshot_count,
             snapshot_catchup_entries: self.snapshot_catchup_entries,
             snapshot_send_rate: self.snapshot_send_rate,

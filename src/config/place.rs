@@ -7,7 +7,8 @@
 
 use std::{
     fs,
-    path::{Path, PathBuf},
+    io::ErrorKind,
+    path::{Component, Path, PathBuf},
 };
 
 use super::Config;
@@ -31,6 +32,29 @@ pub(super) fn node_dir(data_dir: &Path, id: u64) -> PathBuf {
     let has_id = |dir: &Path| ["member-id", "assigned-id"].iter().any(|it| dir.join(it).exists());
     let moved = [member_data(&numbered), member_data(data_dir)];
     moved.into_iter().find(|dir| has_member(dir) || has_id(dir)).unwrap_or(numbered)
+}
+
+/// Returns a path without each `name/..` whose `name` does not exist. With those, a directory would seem
+/// to be missing until its parents are created, and then turn out to hold data.
+pub fn without_missing_dirs(path: &Path) -> PathBuf {
+    let is_missing =
+        |dir: &Path| dir.symlink_metadata().is_err_and(|it| it.kind() == ErrorKind::NotFound);
+    let mut resolved = PathBuf::new();
+    for component in path.components() {
+        if component == Component::ParentDir
+            && resolved.file_name().is_some()
+            && is_missing(&resolved)
+        {
+            resolved.pop();
+        } else {
+            resolved.push(component);
+        }
+    }
+    // Messages repeat the path as it was typed.
+    if resolved == path {
+        return path.to_owned();
+    }
+    if resolved.as_os_str().is_empty() { PathBuf::from(".") } else { resolved }
 }
 
 /// Returns a text for an error message, with control characters escaped and quotes unchanged.
@@ -190,6 +214,23 @@ mod tests {
         {
             assert_eq!(check_path("--data-dir", Path::new(path)), Ok(()), "{path}");
         }
+    }
+
+    #[test]
+    fn only_missing_directories_are_left_out_of_a_path() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        fs::create_dir(dir.path().join("there")).expect("a directory");
+        std::os::unix::fs::symlink("unmounted", dir.path().join("link")).expect("a link");
+        for (typed, meant) in [
+            ("missing/../data", "data"),
+            ("missing/below/../../there/new/..", "there"),
+            ("there/../data/", "there/../data/"),
+            ("link/../data", "link/../data"),
+        ] {
+            let resolved = without_missing_dirs(&dir.path().join(typed));
+            assert_eq!(resolved.as_os_str(), dir.path().join(meant));
+        }
+        assert_eq!(without_missing_dirs(Path::new("missing/..")), Path::new("."));
     }
 
     #[test]

@@ -14,7 +14,7 @@ use serde_json::json;
 
 use super::{Report, contents, failed, import};
 use crate::{
-    config::check_path,
+    config::{check_path, without_missing_dirs},
     error::Fatal,
     machine::{self, Imported, ObsoleteRecords, Revisions},
     node::{self, MemberDir},
@@ -58,9 +58,10 @@ impl Import {
     /// # Errors
     /// Fails if etcd runs, if its files are damaged, if its log has writes that its database lacks,
     /// if the new directory holds a member, or if the disk refuses a write.
-    pub fn run(self) -> Result<Report, Fatal> {
+    pub fn run(mut self) -> Result<Report, Fatal> {
         check_path("the directory", &self.source)?;
         check_path("--data-dir", &self.data_dir)?;
+        self.data_dir = without_missing_dirs(&self.data_dir);
         let own = MemberDir::new(&self.source)?;
         if own.has_own_data() && !own.has_etcd_data() {
             let what = format!("{} holds data of metastore, not of etcd", self.source.display());

@@ -15,7 +15,7 @@ use crate::{
     },
     config::{
         Config, MAX_CHECK_INTERVAL, MAX_DURATION, MAX_ELECTION_TICKS, MAX_REQUEST_BYTES_CEILING,
-        MIN_CHECK_INTERVAL, MIN_PROGRESS_INTERVAL, Web, parse_names,
+        MIN_CHECK_INTERVAL, MIN_PROGRESS_INTERVAL, Web, parse_names, without_missing_dirs,
     },
     error::Fatal,
 };
@@ -36,7 +36,7 @@ const JWT_OPTIONS: [&str; 4] = ["sign-method", "priv-key", "pub-key", "ttl"];
 pub(super) fn data_dir(given: &Given) -> PathBuf {
     match given.value("data-dir") {
         "" => format!("{}.etcd", given.value("name")).into(),
-        dir => dir.into(),
+        dir => without_missing_dirs(dir.as_ref()),
     }
 }
 

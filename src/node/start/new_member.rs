@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use metastore_client::Report;
 
 use crate::{
-    config::{check_path, parse_cluster},
+    config::{check_path, parse_cluster, without_missing_dirs},
     error::Fatal,
     node::MemberDir,
 };
@@ -31,6 +31,7 @@ impl NewMember {
     /// When they do not name one member.
     pub fn new(data_dir: PathBuf, id: u64, cluster: &str) -> Result<Self, Fatal> {
         check_path("--data-dir", &data_dir)?;
+        let data_dir = without_missing_dirs(&data_dir);
         if id == 0 {
             return Err(Fatal::new("--id is 0", "ids count from 1"));
         }

@@ -445,3 +445,20 @@ async fn the_stored_markers_of_the_present_layout_are_read() {
     assert!(read("contacts").starts_with("9=unix://contact\n"), "{}", read("contacts"));
     assert!(!data.join("superseded").exists());
 }
+
+#[tokio::test]
+async fn a_path_through_a_missing_directory_finds_the_data_at_its_end() {
+    let site = Site::new();
+    let original = site.serve(1, &[]).await;
+    site.endpoint(1).put("key", "restored").await;
+    site.save(1, "backup.db");
+    drop(original);
+
+    fs::create_dir(site.place.path("data")).expect("create a directory");
+    site.snapshot("restore no-such.db --data-dir=missing/../data").expect_err("no such file");
+    assert!(site.place.path("data").exists(), "the failure has deleted a foreign directory");
+
+    site.snapshot("restore backup.db --data-dir=data").expect("restore");
+    let _restored = site.serve(0, &["--data-dir=missing/../data"]).await;
+    assert_eq!(site.endpoint(0).get("key").await.as_deref(), Some("restored"));
+}
