@@ -95,7 +95,7 @@ impl Source {
         bump: u64,
     ) -> Result<Report, Fatal> {
         let root = member.root()?;
-        node::create_complete(&root, |partial| open()?.restore_in(partial, &root, to, member, bump))
+        member.create(|partial| open()?.restore_in(partial, &root, to, member, bump))
     }
 
     /// Fills the directory `partial`, which then becomes `root`.

@@ -40,7 +40,7 @@ use super::{
     data_dir::read_prepared_log,
     etcd_member::stored_member_id,
     markers::Marker,
-    start::restored::{create_complete, remove_on_failure},
+    start::restored::{check_no_restore, check_not_restoring, create_complete, remove_on_failure},
 };
 use crate::{
     config::{ClusterEntry, MEMBER, member_data},
@@ -404,22 +404,49 @@ impl MemberDir {
     /// # Errors
     /// When the directory holds a member, when the disk fails, and any error of `make`.
     pub fn create<T>(&self, make: impl FnOnce(&Path) -> Result<T, Fatal>) -> Result<T, Fatal> {
-        if self.has_own_data() || self.has_etcd_data() {
-            let root = self.root.display();
-            let what = format!("the data directory {root} exists already and holds a member");
-            let place = if self.has_arrived() { self.member() } else { self.root.clone() };
-            let remedy = format!("name another --data-dir, or move {} away", place.display());
-            return Err(Fatal::new(what, remedy));
-        }
+        self.check_no_member()?;
         create_complete(&self.data(), |dir| {
             // The stand-ins come first, or an etcd would found an empty store after a kill.
             remove_on_failure(&self.stand_in_paths(), || {
                 self.create_empty_stand_ins()?;
                 let made = make(dir)?;
+                // A start may have looked before `dir` existed; see `check_sole_store`.
+                self.check_no_member()?;
                 self.keep_etcd_out()?;
                 Ok(made)
             })
         })
+    }
+
+    fn check_no_member(&self) -> Result<(), Fatal> {
+        if !self.has_own_data() && !self.has_etcd_data() {
+            return Ok(());
+        }
+        let root = self.root.display();
+        let what = format!("the data directory {root} exists already and holds a member");
+        let place = if self.has_arrived() { self.member() } else { self.root.clone() };
+        Err(Fatal::new(what, format!("name another --data-dir, or move {} away", place.display())))
+    }
+
+    /// Checks that no import or restore has begun since a founder has decided on its directory `own`.
+    ///
+    /// The founder calls this once its log exists, and those commands look for a member once their
+    /// directory exists. So at least one of the two sees the other, although their paths differ.
+    ///
+    /// # Errors
+    /// When there is such a command, or its result.
+    pub(super) fn check_sole_store(&self, own: &Path) -> Result<(), Fatal> {
+        // The unfinished directory comes first in both cases, because it is renamed to the finished one.
+        if own == self.data() {
+            check_no_restore(&self.root)?;
+            return self.check_founding();
+        }
+        check_not_restoring(&self.data())?;
+        if self.has_arrived() {
+            let what = format!("{} was made during this start", self.member().display());
+            return Err(Fatal::new(what, format!("to serve it, move {} away", own.display())));
+        }
+        Ok(())
     }
 
     /// Replaces restored files of etcd by the data that `make` writes to a directory. Returns the

@@ -443,6 +443,9 @@ fn open_log(config: &Config, data_dir: &DataDir) -> Result<(RocksEngine, Recover
     Watermark::check(&data_dir.watermark(), &recovered)?;
     data_dir.check_log_present(&recovered)?;
     check_identity(config, &recovered)?;
+    if recovered.identity.is_none() && !config.join {
+        MemberDir::new(&config.data_dir)?.check_sole_store(&config.node_dir())?;
+    }
     data_dir.sweep(recovered.live_state.as_deref())?;
     Ok((raft, recovered))
 }

@@ -50,10 +50,11 @@ impl Restore {
                 "give both, or neither",
             ));
         }
-        let fill =
-            |engine: &_| check_and_import(&self.file, self.skip_hash_check, self.revisions, engine);
-        let (identity, (contents, imported)) =
-            node::found_restored(&member.root()?, self.id, &member.peer_url, fill)?;
+        let fill = |engine: &_, ()| {
+            check_and_import(&self.file, self.skip_hash_check, self.revisions, engine)
+        };
+        let (identity, (contents, imported)) = member
+            .create(|dir| node::found_on_files(dir, self.id, &member.peer_url, |_| Ok(()), fill))?;
         Ok(member.with_start(self.report(&contents, identity.cluster_id, imported)))
     }
 

@@ -6,7 +6,7 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::{
-    node::data_dir::DataDir,
+    node::{NewMember, data_dir::DataDir},
     proto::{Identity, LogPosition},
     raftlog::{self, Recovered},
 };
@@ -240,6 +240,37 @@ fn etcd_is_kept_out_from_the_beginning_of_an_import() {
         Ok([ETCD_DATABASE, WAL_STAND_IN].map(|name| dir.member().join(name).is_dir()))
     });
     assert_eq!(keeps_etcd_out, Ok([true, true]));
+}
+
+#[test]
+fn an_import_or_a_restore_fails_if_a_start_has_made_a_member_meanwhile() {
+    let home = TempDir::new().unwrap();
+    let dir = MemberDir::new(home.path()).unwrap();
+    let start = |own: &Path| DataDir::open(own.to_owned())?.open_raft().map(drop);
+    let numbered = home.path().join("1");
+    let refusal = dir.create(|_| start(&numbered)).unwrap_err();
+    assert!(refusal.what.contains("holds a member"), "{refusal}");
+    assert!(!dir.member().exists());
+
+    fs::remove_dir_all(&numbered).unwrap();
+    let member = NewMember::new(home.path().to_owned(), 1, "http://a:1").unwrap();
+    let refusal = member.create(|_| start(&dir.data())).unwrap_err();
+    assert!(refusal.what.contains("was started as etcd"), "{refusal}");
+    assert!(!numbered.exists());
+}
+
+#[test]
+fn a_founder_in_a_numbered_directory_notices_an_import_during_and_after_its_work() {
+    let home = TempDir::new().unwrap();
+    let dir = MemberDir::new(home.path()).unwrap();
+    let own = home.path().join("1");
+    assert_eq!(dir.check_sole_store(&own), Ok(()));
+    let during = dir.create(|target| {
+        create_member(target);
+        Ok(dir.check_sole_store(&own))
+    });
+    assert!(during.unwrap().unwrap_err().what.contains("is under way"));
+    assert!(dir.check_sole_store(&own).unwrap_err().what.contains("was made during this start"));
 }
 
 #[test]

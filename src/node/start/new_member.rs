@@ -1,13 +1,13 @@
 //! The only member of a cluster that a restore creates.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use metastore_client::Report;
 
 use crate::{
     config::{check_path, parse_cluster, without_missing_dirs},
     error::Fatal,
-    node::MemberDir,
+    node::{MemberDir, create_complete},
 };
 
 /// Peer URL of the member of a rehearsed restore, which never starts.
@@ -63,6 +63,18 @@ impl NewMember {
             return Err(Fatal::new(what, "name another --data-dir, or move that member away"));
         }
         Ok(self.data_dir.join(self.id.to_string()))
+    }
+
+    /// Has `make` fill a directory, and makes that the member's own.
+    ///
+    /// # Errors
+    /// As [`root`](Self::root) and [`create_complete`].
+    pub fn create<T>(&self, make: impl FnOnce(&Path) -> Result<T, Fatal>) -> Result<T, Fatal> {
+        create_complete(&self.root()?, |dir| {
+            let made = make(dir)?;
+            // A start may have looked before `dir` existed; see `MemberDir::check_sole_store`.
+            self.root().map(|_| made)
+        })
     }
 
     /// Adds the command that starts the member to the report of its restore.

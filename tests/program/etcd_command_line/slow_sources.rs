@@ -1,13 +1,14 @@
 //! Restores and imports that have not finished reading their source, which takes minutes at 30 GB.
-//! A named pipe without a writer stands for such a source.
+//! A named pipe without a writer stands for such a source, and for a slow step of a start.
 
-use std::fs;
+use std::{fs, io::Write as _, os::unix::fs::OpenOptionsExt as _};
 
 use metastore_harness::clean_command;
+use nix::libc::O_NONBLOCK;
 use rustix::fs::{CWD, Mode, mkfifoat};
 use serde_json::json;
 
-use super::{Running, process::eventually, site::Site};
+use super::{Authority, Running, process::eventually, site::Site};
 
 fn make_pipe(site: &Site, name: &str) {
     mkfifoat(CWD, site.place.path(name), Mode::RWXU).expect("make a pipe");
@@ -46,6 +47,31 @@ async fn a_restore_forbids_an_empty_start_while_it_checks_its_file() {
     let _restored = site.serve(0, &[]).await;
     let found = site.call(0, "kv/range", json!({"key": "a2V5"})).await;
     assert_eq!(found["kvs"][0]["value"], "c2F2ZWQ=");
+}
+
+#[tokio::test]
+async fn a_restore_that_overtakes_a_first_start_forbids_its_empty_store() {
+    let site = Site::new();
+    let original = site.serve(1, &[]).await;
+    site.save(1, "backup.db");
+    drop(original);
+
+    // The start has looked at its directory, and waits for its certificate.
+    make_pipe(&site, "slow.crt");
+    let files = Authority::new(&site.place.path(""), "ca").issue("peer", |_| {});
+    let key_flag = format!("--peer-key-file={}", files.key());
+    let overtaken = site.start(0, &["--peer-cert-file=slow.crt", &key_flag]);
+    let pipe_path = site.place.path("slow.crt");
+    // Without a reader, this fails at once.
+    let open = || fs::File::options().write(true).custom_flags(O_NONBLOCK).open(&pipe_path);
+    let mut pipe = eventually("a reader", async || open().ok()).await;
+    site.snapshot("restore backup.db --data-dir=m0.etcd").expect("restore");
+
+    // The start reads that path several times.
+    fs::rename(files.cert(), &pipe_path).expect("replace the pipe");
+    pipe.write_all(&fs::read(&pipe_path).expect("a certificate")).expect("fill the pipe");
+    drop(pipe);
+    site.ends(0, overtaken, 1, "which this start would not serve").await;
 }
 
 #[tokio::test]
