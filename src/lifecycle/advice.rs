@@ -125,8 +125,8 @@ pub(super) fn restored_again(id: u64, witness_url: &str) -> String {
     format!(
         "the cluster is forming: member {} has run before on the same restored or imported data, and \
          the member at {witness_url} may have later writes; keep its data, and start its peers or recover \
-         from it ({RECOVER}); to go back to the restored data instead, stop all members, keep their data \
-         aside, and restore or import each before you start any",
+         from it ({RECOVER}); to go back to the restored data instead, first stop that member and all that \
+         follow it, and keep their data aside; then start this one again, and restore or import the others",
         id_text(id)
     )
 }

@@ -149,7 +149,8 @@ fn both_remedies_for_a_member_that_is_restored_again_work() {
 
     let mut world = waiting;
     world.stop_all();
-    world.all().for_each(|at| apply(&mut world, Action::Restore, at));
+    apply(&mut world, Action::Start, 1);
+    [2, 0].into_iter().for_each(|at| apply(&mut world, Action::Restore, at));
     assert!(
         world.all().all(|at| world.serves(at)) && !written.is_prefix_of(&world.data_mut(0).log)
     );
