@@ -7,6 +7,8 @@
 //! ahead only if it has reported a *claim* for a whole survey, and found no other. So of two that reach
 //! each other, the later one sees the forced cluster of the first, and takes another cluster id.
 
+use std::collections::BTreeSet;
+
 use super::{Effect, Forks, Lifecycle, Mark, Report, Survey, advice, entries};
 use crate::{
     machine,
@@ -42,6 +44,14 @@ impl Lifecycle {
         has_claimed && mutant!(OvertakeLowerClaim, highest.is_none(), !self.defers_force)
     }
 
+    /// Returns the URLs at which members of this side may run. Flags and contacts do not count, because
+    /// they name machines that may have a new use. The own URLs may lead back here, through a proxy.
+    fn present_peer_urls(&self, own: &Report, survey: &Survey) -> BTreeSet<String> {
+        let listed = survey.side_of(own).chain([own]).flat_map(Report::listed_urls);
+        let own_urls = self.own_urls();
+        listed.chain(self.callers.iter().cloned()).filter(|url| !own_urls.contains(url)).collect()
+    }
+
     /// Forces a cluster, unless the member's own side works, or may work behind a refused certificate.
     pub(super) fn force(&mut self, cluster_id: u64, survey: &Survey, effects: &mut Vec<Effect>) {
         let own = self.own_report();
@@ -64,9 +74,8 @@ impl Lifecycle {
             return effects.push(Effect::Refuse(advice::force_beside_quorum(peer)));
         }
         // One hidden process is enough: it may have a quorum with members that were added since.
-        // The own URLs may lead back to this member, through NAT or a proxy.
-        let own_urls = self.own_urls();
-        let mut hidden = survey.hidden().filter(|(url, _)| !own_urls.contains(url));
+        let peer_urls = self.present_peer_urls(&own, survey);
+        let mut hidden = survey.hidden().filter(|(url, _)| peer_urls.contains(*url));
         if let Some((url, why)) = hidden.next().filter(|_| !mutant!(ForceBesideHiddenMember)) {
             return effects.push(Effect::Refuse(advice::force_beside_hidden_member(url, why)));
         }

@@ -103,3 +103,21 @@ fn a_force_ends_no_hidden_majority_that_only_calls() {
         assert!((2..5).all(|at| world.serves(at)), "rule 2, unanimous: {is_unanimous}");
     }
 }
+
+#[test]
+fn a_machine_that_an_earlier_force_has_dropped_prevents_no_force() {
+    for is_unanimous in [false, true] {
+        let mut world = with_certificates((4, 3, is_unanimous));
+        (0..3).for_each(|at| apply(&mut world, Action::Start, at));
+        world.stop_all();
+        apply(&mut world, Action::Force, 0);
+        apply(&mut world, Action::Add, 3);
+        apply(&mut world, Action::Stop, 3);
+
+        // The machine has a new use, with certificates of another authority.
+        apply(&mut world, Action::Cut, 1);
+        apply(&mut world, Action::Wipe, 1);
+        apply(&mut world, Action::Force, 0);
+        assert!(world.serves(0), "rule 4, unanimous: {is_unanimous}");
+    }
+}
