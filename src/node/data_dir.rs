@@ -28,7 +28,7 @@ use std::{
 
 use parking_lot::Mutex;
 
-use super::member_dir::retry_locked;
+use super::member_dir::{retry_locked, step::Step};
 use crate::{
     error::Fatal,
     machine, pinned_dir,
@@ -126,6 +126,18 @@ impl DataDir {
         RocksEngine::open_checked(&self.root.join(RAFT), Kind::Raft, &self.budget, || {
             retry_locked(&self.root, || self.check_log())
         })
+    }
+
+    /// Returns whether anything has the path of the raft database, such as a link to another disk.
+    pub fn has_log_dir(&self) -> bool {
+        self.root.join(RAFT).symlink_metadata().is_ok()
+    }
+
+    /// Closes and deletes a raft database whose directory this start has made, and an empty `snap`.
+    pub fn delete_new_log(&self, raft: RocksEngine) -> Result<(), Fatal> {
+        drop(raft);
+        Step::Delete(self.root.join(RAFT)).run()?;
+        Step::DeleteIfEmpty(self.root.join(SNAP)).run()
     }
 
     /// Refuses a log that has lost synced writes. Changes no file.

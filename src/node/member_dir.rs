@@ -410,7 +410,7 @@ impl MemberDir {
             remove_on_failure(&self.stand_in_paths(), || {
                 self.create_empty_stand_ins()?;
                 let made = make(dir)?;
-                // A start may have looked before `dir` existed; see `check_sole_store`.
+                // A start may have looked before `dir` existed; see `has_restore_beside`.
                 self.check_no_member()?;
                 self.keep_etcd_out()?;
                 Ok(made)
@@ -428,25 +428,17 @@ impl MemberDir {
         Err(Fatal::new(what, format!("name another --data-dir, or move {} away", place.display())))
     }
 
-    /// Checks that no import or restore has begun since a founder has decided on its directory `own`.
+    /// Returns whether an import or restore has begun since a founder has decided on its directory `own`.
     ///
     /// The founder calls this once its log exists, and those commands look for a member once their
     /// directory exists. So at least one of the two sees the other, although their paths differ.
-    ///
-    /// # Errors
-    /// When there is such a command, or its result.
-    pub(super) fn check_sole_store(&self, own: &Path) -> Result<(), Fatal> {
+    pub(super) fn has_restore_beside(&self, own: &Path) -> bool {
         // The unfinished directory comes first in both cases, because it is renamed to the finished one.
         if own == self.data() {
-            check_no_restore(&self.root)?;
-            return self.check_founding();
+            check_no_restore(&self.root).is_err() || !self.numbered().is_empty()
+        } else {
+            check_not_restoring(&self.data()).is_err() || self.has_arrived()
         }
-        check_not_restoring(&self.data())?;
-        if self.has_arrived() {
-            let what = format!("{} was made during this start", self.member().display());
-            return Err(Fatal::new(what, format!("to serve it, move {} away", own.display())));
-        }
-        Ok(())
     }
 
     /// Replaces restored files of etcd by the data that `make` writes to a directory. Returns the

@@ -436,6 +436,7 @@ impl Parts {
 
 /// Opens the raft database, and deletes the leftovers of a crash.
 fn open_log(config: &Config, data_dir: &DataDir) -> Result<(RocksEngine, Recovered), Fatal> {
+    let is_log_new = !data_dir.has_log_dir();
     let raft = data_dir.open_raft()?;
     let recovered = Recovered::read(&raft)?;
     // Before anything is deleted: a log that lost its beginning would look
@@ -443,8 +444,17 @@ fn open_log(config: &Config, data_dir: &DataDir) -> Result<(RocksEngine, Recover
     Watermark::check(&data_dir.watermark(), &recovered)?;
     data_dir.check_log_present(&recovered)?;
     check_identity(config, &recovered)?;
-    if recovered.identity.is_none() && !config.join {
-        MemberDir::new(&config.data_dir)?.check_sole_store(&config.node_dir())?;
+    let founds = recovered.incarnation.is_none() && recovered.identity.is_none() && !config.join;
+    if founds && MemberDir::new(&config.data_dir)?.has_restore_beside(&config.node_dir()) {
+        // The empty log would pass for a member, and fail that command and the next start.
+        if is_log_new {
+            data_dir.delete_new_log(raft)?;
+        }
+        let dir = config.data_dir.display();
+        return Err(Fatal::new(
+            format!("an import or restore has begun to write to {dir} during this start"),
+            "start again once that has ended with exit code 0",
+        ));
     }
     data_dir.sweep(recovered.live_state.as_deref())?;
     Ok((raft, recovered))

@@ -264,13 +264,13 @@ fn a_founder_in_a_numbered_directory_notices_an_import_during_and_after_its_work
     let home = TempDir::new().unwrap();
     let dir = MemberDir::new(home.path()).unwrap();
     let own = home.path().join("1");
-    assert_eq!(dir.check_sole_store(&own), Ok(()));
+    assert!(!dir.has_restore_beside(&own));
     let during = dir.create(|target| {
         create_member(target);
-        Ok(dir.check_sole_store(&own))
+        Ok(dir.has_restore_beside(&own))
     });
-    assert!(during.unwrap().unwrap_err().what.contains("is under way"));
-    assert!(dir.check_sole_store(&own).unwrap_err().what.contains("was made during this start"));
+    assert_eq!(during, Ok(true));
+    assert!(dir.has_restore_beside(&own));
 }
 
 #[test]

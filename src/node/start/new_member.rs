@@ -72,7 +72,7 @@ impl NewMember {
     pub fn create<T>(&self, make: impl FnOnce(&Path) -> Result<T, Fatal>) -> Result<T, Fatal> {
         create_complete(&self.root()?, |dir| {
             let made = make(dir)?;
-            // A start may have looked before `dir` existed; see `MemberDir::check_sole_store`.
+            // A start may have looked before `dir` existed; see `MemberDir::has_restore_beside`.
             self.root().map(|_| made)
         })
     }

@@ -53,6 +53,7 @@ async fn a_restore_forbids_an_empty_start_while_it_checks_its_file() {
 async fn a_restore_that_overtakes_a_first_start_forbids_its_empty_store() {
     let site = Site::new();
     let original = site.serve(1, &[]).await;
+    site.endpoint(1).put("key", "restored").await;
     site.save(1, "backup.db");
     drop(original);
 
@@ -71,7 +72,10 @@ async fn a_restore_that_overtakes_a_first_start_forbids_its_empty_store() {
     fs::rename(files.cert(), &pipe_path).expect("replace the pipe");
     pipe.write_all(&fs::read(&pipe_path).expect("a certificate")).expect("fill the pipe");
     drop(pipe);
-    site.ends(0, overtaken, 1, "which this start would not serve").await;
+    site.ends(0, overtaken, 1, "has begun to write to m0.etcd during this start").await;
+
+    let _restored = site.serve(0, &[]).await;
+    assert_eq!(site.endpoint(0).get("key").await.as_deref(), Some("restored"));
 }
 
 #[tokio::test]
