@@ -316,7 +316,7 @@ fn parting(rival: &Report, own: &Report) -> &'static str {
     }
 }
 
-/// Names the `reporter` of a rival that this member cannot call, because an operator may fail to, too.
+/// Names the `reporter` of a rival that this member cannot call, so that an operator knows where to look.
 pub(super) fn rival_with_quorum(rival: &Report, own: &Report, reporter: Option<&Report>) -> String {
     let source = reporter.map_or_else(String::new, |peer| format!(", says {}", place(peer)));
     // A force does nothing to a cluster of one, which needs none.

@@ -515,8 +515,9 @@ fn restored_founder(own: &Report, survey: &Survey) -> Option<String> {
         peer.hello.cluster_id == 0 && peer.members().cluster_id != 0 && !peer.is_blank_founding()
     };
     let own_urls = machine::member(own.members(), own.hello.member_id)?.peer_urls();
+    let listed_urls = own.listed_urls();
     let is_related = |url: &String, peer: &Report| {
-        own.listed_urls().contains(url) || own_urls.iter().any(|it| peer.listed_urls().contains(it))
+        listed_urls.contains(url) || peer.listed_urls().iter().any(|it| own_urls.contains(it))
     };
     let found = survey.reports().find(|(url, peer)| is_restored(peer) && is_related(url, peer));
     found.map(|(url, _)| url.clone())
