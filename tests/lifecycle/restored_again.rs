@@ -5,12 +5,17 @@ use super::{actions::Action, empty, misplaced::apply, world::World};
 
 const RESTORES: [Action; 2] = [Action::Restore, Action::Import];
 
+/// Restores the machines of all founders, and lets none of them run.
+fn restore_founders(world: &mut World, restore: Action) {
+    for at in 0..world.founders.members.len() {
+        assert!(world.act(restore, at) && world.act(Action::Stop, at));
+    }
+}
+
 /// Returns restored machines that are stopped. The first `started` have run and acknowledged writes.
 fn restored(machines: usize, started: usize, restore: Action) -> World {
     let mut world = empty((machines, machines, false));
-    for at in world.all() {
-        assert!(world.act(restore, at) && world.act(Action::Stop, at));
-    }
+    restore_founders(&mut world, restore);
     (0..started).for_each(|at| apply(&mut world, Action::Start, at));
     assert!(world.serves(0));
     world.stop_all();
@@ -74,8 +79,7 @@ fn a_witness_that_was_forced_counts() {
 fn a_witness_that_no_founder_lists_has_time_to_call() {
     for is_late_founder_removed in [false, true] {
         let mut world = empty((4, 3, false));
-        (0..3)
-            .for_each(|at| assert!(world.act(Action::Restore, at) && world.act(Action::Stop, at)));
+        restore_founders(&mut world, Action::Restore);
         (0..2).for_each(|at| apply(&mut world, Action::Start, at));
         apply(&mut world, Action::Add, 3);
         apply(&mut world, Action::Remove, 1);
@@ -87,7 +91,7 @@ fn a_witness_that_no_founder_lists_has_time_to_call() {
 
         world.caller_wait = 3;
         assert!(world.act(Action::Start, 2));
-        // Nobody calls a founder that was removed, so its own wait is over when the other one starts.
+        // A removed founder gets no calls, so its own wait is over when the other one starts.
         if is_late_founder_removed {
             world.settle();
         }
@@ -116,7 +120,7 @@ fn a_leftover_of_a_still_earlier_restore_displaces_no_witness() {
     (0..20).for_each(|_| assert!(world.write_through(0)));
     world.stop_all();
 
-    (0..3).for_each(|at| assert!(world.act(Action::Restore, at) && world.act(Action::Stop, at)));
+    restore_founders(&mut world, Action::Restore);
     (0..2).for_each(|at| apply(&mut world, Action::Start, at));
     assert!(world.serves(0));
     apply(&mut world, Action::Stop, 1);
@@ -135,12 +139,18 @@ fn a_majority_that_is_restored_again_starts_beside_a_leftover() {
     }
 }
 
+/// Returns a world in which machine 1 was restored again, and waits beside machine 0.
+fn beside_witness() -> World {
+    let mut world = restored(3, 2, Action::Restore);
+    apply(&mut world, Action::Start, 0);
+    apply(&mut world, Action::Restore, 1);
+    world
+}
+
 #[test]
 fn both_remedies_for_a_member_that_is_restored_again_work() {
-    let mut waiting = restored(3, 2, Action::Restore);
-    apply(&mut waiting, Action::Start, 0);
+    let mut waiting = beside_witness();
     let written = waiting.data_mut(0).clone();
-    apply(&mut waiting, Action::Restore, 1);
     assert!(waiting.process_mut(1).warning.contains("has run before"), "rule 3");
 
     let mut world = waiting.clone();
@@ -158,13 +168,18 @@ fn both_remedies_for_a_member_that_is_restored_again_work() {
 
 #[test]
 fn only_a_restart_forgets_a_witness() {
-    let mut world = restored(3, 2, Action::Restore);
-    apply(&mut world, Action::Start, 0);
-    apply(&mut world, Action::Restore, 1);
+    let mut world = beside_witness();
     apply(&mut world, Action::Stop, 0);
     apply(&mut world, Action::Start, 2);
     assert!(!world.serves(1), "the witness may only be restarting");
     apply(&mut world, Action::Stop, 1);
     apply(&mut world, Action::Start, 1);
     assert!(world.serves(1) && world.serves(2));
+}
+
+#[test]
+fn a_restore_of_the_witness_ends_the_wait() {
+    let mut world = beside_witness();
+    apply(&mut world, Action::Restore, 0);
+    assert!(world.serves(0) && world.serves(1));
 }

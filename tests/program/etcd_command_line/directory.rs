@@ -449,16 +449,13 @@ async fn the_stored_markers_of_the_present_layout_are_read() {
 #[tokio::test]
 async fn a_path_through_a_missing_directory_finds_the_data_at_its_end() {
     let site = Site::new();
-    let original = site.serve(1, &[]).await;
-    site.endpoint(1).put("key", "restored").await;
-    site.save(1, "backup.db");
-    drop(original);
+    save_two(&site).await;
 
     fs::create_dir(site.place.path("data")).expect("create a directory");
     site.snapshot("restore no-such.db --data-dir=missing/../data").expect_err("no such file");
     assert!(site.place.path("data").exists(), "the failure has deleted a foreign directory");
 
-    site.snapshot("restore backup.db --data-dir=data").expect("restore");
+    site.snapshot("restore new --data-dir=data").expect("restore");
     let _restored = site.serve(0, &["--data-dir=missing/../data"]).await;
-    assert_eq!(site.endpoint(0).get("key").await.as_deref(), Some("restored"));
+    assert_eq!(site.endpoint(0).get("key").await.as_deref(), Some("new"));
 }

@@ -1,21 +1,15 @@
 //! Restores that leave founders with different data: one is restored a second time, or not at all.
 
 use crate::etcd_command_line::{
-    files::installed,
+    files::{installed, save_two},
     forks::{put_durably, serves},
     process::eventually,
     site::Site,
 };
 
-async fn save_backup(site: &Site) {
-    let _source = site.serve(3, &[]).await;
-    site.endpoint(3).put("key", "restored").await;
-    site.save(3, "backup.db");
-}
-
 fn restore(site: &Site, tool: &str, member: usize) {
     let line = format!(
-        "snapshot restore backup.db --data-dir m{member}.etcd --name m{member} {} \
+        "snapshot restore old --data-dir m{member}.etcd --name m{member} {} \
          --initial-advertise-peer-urls {}",
         site.cluster(3),
         site.peer_url(member)
@@ -27,7 +21,7 @@ fn restore(site: &Site, tool: &str, member: usize) {
 async fn a_member_that_is_restored_again_hides_no_writes_with_a_late_founder() {
     let Some(tool) = installed(&["etcdutl", "etcdctl"]) else { return };
     let site = Site::new();
-    save_backup(&site).await;
+    save_two(&site).await;
     (0..3).for_each(|member| restore(&site, tool, member));
     let [witness, second] = site.found([0, 1]).await;
     put_durably(&site, 0, "newer").await;
@@ -53,7 +47,7 @@ async fn a_member_that_is_restored_again_hides_no_writes_with_a_late_founder() {
 async fn an_empty_founder_waits_for_a_restored_member_that_only_calls() {
     let Some(tool) = installed(&["etcdutl", "etcdctl"]) else { return };
     let site = Site::new();
-    save_backup(&site).await;
+    save_two(&site).await;
     restore(&site, tool, 1);
     let _restored = site.start(1, &[]);
     site.logged(1, "the cluster is forming").await;

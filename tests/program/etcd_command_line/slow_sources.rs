@@ -8,7 +8,7 @@ use nix::libc::O_NONBLOCK;
 use rustix::fs::{CWD, Mode, mkfifoat};
 use serde_json::json;
 
-use super::{Authority, Running, process::eventually, site::Site};
+use super::{Authority, Running, files::save_two, process::eventually, site::Site};
 
 fn make_pipe(site: &Site, name: &str) {
     mkfifoat(CWD, site.place.path(name), Mode::RWXU).expect("make a pipe");
@@ -52,10 +52,7 @@ async fn a_restore_forbids_an_empty_start_while_it_checks_its_file() {
 #[tokio::test]
 async fn a_restore_that_overtakes_a_first_start_forbids_its_empty_store() {
     let site = Site::new();
-    let original = site.serve(1, &[]).await;
-    site.endpoint(1).put("key", "restored").await;
-    site.save(1, "backup.db");
-    drop(original);
+    save_two(&site).await;
 
     // The start has looked at its directory, and waits for its certificate.
     make_pipe(&site, "slow.crt");
@@ -66,7 +63,7 @@ async fn a_restore_that_overtakes_a_first_start_forbids_its_empty_store() {
     // Without a reader, this fails at once.
     let open = || fs::File::options().write(true).custom_flags(O_NONBLOCK).open(&pipe_path);
     let mut pipe = eventually("a reader", async || open().ok()).await;
-    site.snapshot("restore backup.db --data-dir=m0.etcd").expect("restore");
+    site.snapshot("restore new --data-dir=m0.etcd").expect("restore");
 
     // The start reads that path several times.
     fs::rename(files.cert(), &pipe_path).expect("replace the pipe");
@@ -75,7 +72,7 @@ async fn a_restore_that_overtakes_a_first_start_forbids_its_empty_store() {
     site.ends(0, overtaken, 1, "has begun to write to m0.etcd during this start").await;
 
     let _restored = site.serve(0, &[]).await;
-    assert_eq!(site.endpoint(0).get("key").await.as_deref(), Some("restored"));
+    assert_eq!(site.endpoint(0).get("key").await.as_deref(), Some("new"));
 }
 
 #[tokio::test]
