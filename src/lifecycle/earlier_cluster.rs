@@ -95,8 +95,7 @@ fn is_earlier(founders: &Members, url: &str, peer: &Report) -> bool {
 /// Returns whether the member at `url` runs at a founder's URL, or lists one founder by its URL and a
 /// second by URL or id. Less is found on machines that have a new use: after a death, or after moves.
 fn shares_machines(founders: &Members, url: &str, peer: &Report) -> bool {
-    let listed_urls = peer.listed_urls();
-    let has_url = |founder: &Member| founder.peer_urls().iter().any(|it| listed_urls.contains(it));
+    let has_url = |founder: &Member| peer.lists_any(&founder.peer_urls());
     let is_listed = |founder: &&Member| {
         has_url(founder) || machine::member(peer.members(), founder.id).is_some()
     };

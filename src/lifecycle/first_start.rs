@@ -177,7 +177,7 @@ impl Lifecycle {
         effects: &mut Vec<Effect>,
     ) {
         let id = self.options.id;
-        let etcd = self.etcd_of_cluster(own.members(), survey);
+        let own_urls = self.own_urls();
         let mut withdraw = |met: String, why: String| {
             if self.withdrawal.is_none() {
                 self.met_data = Some(met);
@@ -187,24 +187,14 @@ impl Lifecycle {
         if let Some(rival) = rival {
             let met = format!("an earlier founding in {}", advice::place(rival));
             withdraw(met, advice::cluster_without_quorum(id, rival));
-        } else if let Some(etcd) = etcd {
+        } else if let Some(etcd) = etcd_of_cluster(own.members(), &own_urls, survey) {
             let met = format!("a real etcd as {}", advice::place(etcd));
             withdraw(met, advice::empty_beside_etcd(id, etcd));
-        } else if let Some(url) = restored_founder(own, survey) {
+        } else if let Some(url) = restored_founder(own, &own_urls, survey) {
             let met = format!("restored or imported data at {url}");
             withdraw(met, advice::empty_beside_restored(&url));
         }
         self.earlier_cluster.learn(own, survey);
-    }
-
-    /// Returns a real etcd with the founders' cluster id. Flags that list a grown cluster give another
-    /// id, so an etcd also counts if it and this member list each other.
-    fn etcd_of_cluster<'a>(&self, founders: &Members, survey: &'a Survey) -> Option<&'a Report> {
-        let own_urls = self.own_urls();
-        let listed = entries(&founders.members).filter_map(|entry| survey.answer(&entry.url)?.ok());
-        let mutual =
-            listed.filter(|peer| peer.listed_urls().iter().any(|url| own_urls.contains(url)));
-        survey.running(Some(founders.cluster_id)).chain(mutual).find(|peer| peer.is_etcd())
     }
 
     /// Takes the next steps of the [`Bootstrap`](super::bootstrap::Bootstrap).
@@ -508,17 +498,27 @@ fn silence<'a>(survey: &'a Survey, url: &str) -> &'a str {
     }
 }
 
+/// Returns a real etcd with the founders' cluster id. Flags that list a grown cluster give another
+/// id, so an etcd also counts if it and this member list each other.
+fn etcd_of_cluster<'a>(
+    founders: &Members,
+    own_urls: &[String],
+    survey: &'a Survey,
+) -> Option<&'a Report> {
+    let listed = entries(&founders.members).filter_map(|entry| survey.answer(&entry.url)?.ok());
+    let mutual = listed.filter(|peer| peer.lists_any(own_urls));
+    survey.running(Some(founders.cluster_id)).chain(mutual).find(|peer| peer.is_etcd())
+}
+
 /// Returns the URL of a founder that waits with restored data, if one of the two lists the other. Its
 /// cluster id does not matter, because the restore may have been given another token.
-fn restored_founder(own: &Report, survey: &Survey) -> Option<String> {
+fn restored_founder(own: &Report, own_urls: &[String], survey: &Survey) -> Option<String> {
     let is_restored = |peer: &Report| {
         peer.hello.cluster_id == 0 && peer.members().cluster_id != 0 && !peer.is_blank_founding()
     };
-    let own_urls = machine::member(own.members(), own.hello.member_id)?.peer_urls();
     let listed_urls = own.listed_urls();
-    let is_related = |url: &String, peer: &Report| {
-        listed_urls.contains(url) || peer.listed_urls().iter().any(|it| own_urls.contains(it))
-    };
+    let is_related =
+        |url: &String, peer: &Report| listed_urls.contains(url) || peer.lists_any(own_urls);
     let found = survey.reports().find(|(url, peer)| is_restored(peer) && is_related(url, peer));
     found.map(|(url, _)| url.clone())
 }

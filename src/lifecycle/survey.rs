@@ -152,6 +152,11 @@ impl Report {
         self.members().members.iter().flat_map(Member::peer_urls).collect()
     }
 
+    /// Returns whether one of the member's listed URLs is among these.
+    pub(super) fn lists_any(&self, urls: &[String]) -> bool {
+        self.members().members.iter().flat_map(Member::peer_urls).any(|url| urls.contains(&url))
+    }
+
     pub(super) fn is_on_side_of(&self, other: &Self) -> bool {
         self.hello.cluster_id == other.hello.cluster_id && self.fits(other)
     }
