@@ -115,6 +115,28 @@ fn a_second_founding_is_known_for_one_although_the_first_has_bound_no_founder() 
 }
 
 #[test]
+fn a_wiped_founder_follows_no_lagging_member_if_an_added_one_calls_in_time() {
+    for caller_wait in [0, 2] {
+        // Machine 2 misses the whole life of machine 1, and the addition of machine 3.
+        let mut world = empty((4, 3, false));
+        [0, 2].into_iter().for_each(|at| apply(&mut world, Action::Start, at));
+        apply(&mut world, Action::Stop, 2);
+        apply(&mut world, Action::Start, 1);
+        apply(&mut world, Action::Add, 3);
+        let written = world.data_mut(3).clone();
+        (0..2).for_each(|at| world.machines[at].process = None);
+
+        world.caller_wait = caller_wait;
+        world.machines[3].barred.insert(2);
+        apply(&mut world, Action::Start, 2);
+        assert!(world.act(Action::Wipe, 1));
+        world.settle();
+        let hides_writes = world.serves(1) && !written.is_prefix_of(&world.data_mut(1).log);
+        assert_eq!(hides_writes, caller_wait == 0, "after {caller_wait} surveys");
+    }
+}
+
+#[test]
 fn a_force_is_refused_beside_a_leader_that_sends_a_late_founder_its_first_snapshot() {
     let mut world = empty((3, 3, false));
     (0..2).for_each(|at| apply(&mut world, Action::Start, at));
