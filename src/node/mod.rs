@@ -194,6 +194,10 @@ impl Node {
         let acceptor = Acceptor::for_peers(&config, &logger)?;
         let connector = acceptor.connector(&config)?;
         acceptor.start_monitor(&metrics)?;
+        // `open_log` looks again, but a kill there would leave an empty member beside the restore.
+        if !config.has_data() {
+            check_not_overtaken(&config)?;
+        }
         let data_dir = DataDir::open(replacement::databases_dir(&config)?)?;
         let data_dir = data_dir.pinned().with_budget(storage_budget(&config));
         let dir = pinned_dir::pin(&config.node_dir());
@@ -444,20 +448,28 @@ fn open_log(config: &Config, data_dir: &DataDir) -> Result<(RocksEngine, Recover
     Watermark::check(&data_dir.watermark(), &recovered)?;
     data_dir.check_log_present(&recovered)?;
     check_identity(config, &recovered)?;
-    let founds = recovered.incarnation.is_none() && recovered.identity.is_none() && !config.join;
-    if founds && MemberDir::new(&config.data_dir)?.has_restore_beside(&config.node_dir()) {
+    let is_blank = recovered.incarnation.is_none() && recovered.identity.is_none();
+    if is_blank && let Err(overtaken) = check_not_overtaken(config) {
         // The empty log would pass for a member, and fail that command and the next start.
         if is_log_new {
             data_dir.delete_new_log(raft)?;
         }
-        let dir = config.data_dir.display();
-        return Err(Fatal::new(
-            format!("an import or restore has begun to write to {dir} during this start"),
-            "start again once that has ended with exit code 0",
-        ));
+        return Err(overtaken);
     }
     data_dir.sweep(recovered.live_state.as_deref())?;
     Ok((raft, recovered))
+}
+
+/// Refuses a founding if an import or restore has begun since this start has chosen its directory.
+fn check_not_overtaken(config: &Config) -> Result<(), Fatal> {
+    if config.join || !MemberDir::new(&config.data_dir)?.has_restore_beside(&config.node_dir()) {
+        return Ok(());
+    }
+    let dir = config.data_dir.display();
+    Err(Fatal::new(
+        format!("an import or restore has begun to write to {dir} during this start"),
+        "start again once that has ended with exit code 0",
+    ))
 }
 
 /// Returns the memory, open files and disk space that the databases may use.

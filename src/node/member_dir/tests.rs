@@ -260,6 +260,19 @@ fn an_import_or_a_restore_fails_if_a_start_has_made_a_member_meanwhile() {
 }
 
 #[test]
+fn a_start_that_deletes_its_new_log_fails_no_import_or_restore() {
+    let home = TempDir::new().unwrap();
+    let dir = MemberDir::new(home.path()).unwrap();
+    for own in [dir.data(), home.path().join("1")] {
+        let data_dir = DataDir::open(own).unwrap();
+        let raft = data_dir.open_raft().unwrap();
+        assert!(dir.has_own_data());
+        data_dir.delete_new_log(raft).unwrap();
+        assert!(!dir.has_own_data());
+    }
+}
+
+#[test]
 fn a_founder_in_a_numbered_directory_notices_an_import_during_and_after_its_work() {
     let home = TempDir::new().unwrap();
     let dir = MemberDir::new(home.path()).unwrap();

@@ -49,13 +49,12 @@ async fn a_restore_forbids_an_empty_start_while_it_checks_its_file() {
     assert_eq!(found["kvs"][0]["value"], "c2F2ZWQ=");
 }
 
-#[tokio::test]
-async fn a_restore_that_overtakes_a_first_start_forbids_its_empty_store() {
-    let site = Site::new();
-    save_two(&site).await;
+/// Lets a restore overtake the first start of member 0, runs `after_restore`, and awaits the refusal.
+async fn overtake_first_start(site: &Site, after_restore: impl FnOnce()) {
+    save_two(site).await;
 
     // The start has looked at its directory, and waits for its certificate.
-    make_pipe(&site, "slow.crt");
+    make_pipe(site, "slow.crt");
     let files = Authority::new(&site.place.path(""), "ca").issue("peer", |_| {});
     let key_flag = format!("--peer-key-file={}", files.key());
     let overtaken = site.start(0, &["--peer-cert-file=slow.crt", &key_flag]);
@@ -64,12 +63,29 @@ async fn a_restore_that_overtakes_a_first_start_forbids_its_empty_store() {
     let open = || fs::File::options().write(true).custom_flags(O_NONBLOCK).open(&pipe_path);
     let mut pipe = eventually("a reader", async || open().ok()).await;
     site.snapshot("restore new --data-dir=m0.etcd").expect("restore");
+    after_restore();
 
     // The start reads that path several times.
     fs::rename(files.cert(), &pipe_path).expect("replace the pipe");
     pipe.write_all(&fs::read(&pipe_path).expect("a certificate")).expect("fill the pipe");
     drop(pipe);
     site.ends(0, overtaken, 1, "has begun to write to m0.etcd during this start").await;
+}
+
+#[tokio::test]
+async fn a_first_start_looks_for_a_restore_again_once_its_log_exists() {
+    let site = Site::new();
+    // With the log's directory, the start skips its look before the log.
+    let log_dir = site.place.path("m0.etcd/member/metastore/raft");
+    overtake_first_start(&site, || fs::create_dir_all(log_dir).expect("a directory")).await;
+}
+
+#[tokio::test]
+async fn a_restore_that_overtakes_a_first_start_forbids_its_empty_store() {
+    let site = Site::new();
+    overtake_first_start(&site, || ()).await;
+    let own_dir = site.place.path("m0.etcd/member/metastore");
+    assert!(!own_dir.exists(), "a kill could have left an empty member beside the restore");
 
     let _restored = site.serve(0, &[]).await;
     assert_eq!(site.endpoint(0).get("key").await.as_deref(), Some("new"));
