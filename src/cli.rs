@@ -36,8 +36,8 @@ use clap::{
 
 use crate::{
     config::{
-        self, AutoCompaction, Config, LogFormat, Memory, check_path, parse_count, parse_duration,
-        parse_id, parse_port_number, parse_size,
+        self, AutoCompaction, Config, LogFormat, Memory, parse_count, parse_duration, parse_id,
+        parse_port_number, parse_size,
     },
     error::Fatal,
     node::{MemberDir, replacement},
@@ -397,7 +397,7 @@ impl Args {
         let tls = self.tls.into_config()?;
         let given = self.advertise_client_url.as_deref();
         let advertise_client_url = config::client_url(given, &host, self.port, tls.client.is_on())?;
-        check_path("--data-dir", &self.data_dir)?;
+        let data_dir = config::resolve_data_dir(&self.data_dir)?;
         let addresses = self.addresses.into_config(&host)?;
         let mut config = Config {
             id: self.id,
@@ -412,7 +412,7 @@ impl Args {
             etcd_member: None,
             host,
             port: self.port,
-            data_dir: config::without_missing_dirs(&self.data_dir),
+            data_dir,
             snapshot_count: self.snapshot_count,
             snapshot_catchup_entries: self.snapshot_catchup_entries,
             snapshot_send_rate: self.snapshot_send_rate,

@@ -31,7 +31,10 @@ pub use memory::{MIN_MEMORY_BYTES, Memory, Shares};
 pub use metastore_client::quantity::{
     parse_count, parse_duration, parse_length, parse_port_number, parse_size,
 };
-pub use place::{MEMBER, check_path, member_data, printable, stored_members, without_missing_dirs};
+pub use place::{
+    MEMBER, check_path, member_data, printable, resolve_data_dir, stored_members,
+    without_missing_dirs,
+};
 pub use slips::too_short;
 pub use tls::{MAX_VALIDITY_YEARS, Side, Tls, TlsPort, TlsVersion, has_usable_suite, parse_names};
 pub use urls::{

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use crate::{
-    config::{check_path, parse_port_number},
+    config::{parse_port_number, resolve_data_dir},
     error::Fatal,
     playground::{self, MAX_MEMBERS},
 };
@@ -37,12 +37,10 @@ impl PlaygroundArgs {
     /// # Errors
     /// Fails if the cluster does not start, or if an acknowledged write is missing at the end.
     pub fn run(self) -> Result<(), Fatal> {
-        if let Some(dir) = &self.data_dir {
-            check_path("--data-dir", dir)?;
-        }
+        let data_dir = self.data_dir.as_deref().map(resolve_data_dir).transpose()?;
         if self.from_etcd {
             return playground::run_from_etcd(self.members, self.port);
         }
-        playground::run(self.members, self.port, self.data_dir.as_deref())
+        playground::run(self.members, self.port, data_dir.as_deref())
     }
 }

@@ -34,6 +34,15 @@ pub(super) fn node_dir(data_dir: &Path, id: u64) -> PathBuf {
     moved.into_iter().find(|dir| has_member(dir) || has_id(dir)).unwrap_or(numbered)
 }
 
+/// Returns the directory that a `--data-dir` names.
+///
+/// # Errors
+/// As [`check_path`].
+pub fn resolve_data_dir(typed: &Path) -> Result<PathBuf, Fatal> {
+    check_path("--data-dir", typed)?;
+    Ok(without_missing_dirs(typed))
+}
+
 /// Returns a path without each `name/..` whose `name` does not exist. With those, a directory would seem
 /// to be missing until its parents are created, and then turn out to hold data.
 pub fn without_missing_dirs(path: &Path) -> PathBuf {

@@ -14,7 +14,7 @@ use serde_json::json;
 
 use super::{Report, contents, failed, import};
 use crate::{
-    config::{check_path, without_missing_dirs},
+    config::{check_path, resolve_data_dir},
     error::Fatal,
     machine::{self, Imported, ObsoleteRecords, Revisions},
     node::{self, MemberDir},
@@ -60,8 +60,7 @@ impl Import {
     /// if the new directory holds a member, or if the disk refuses a write.
     pub fn run(mut self) -> Result<Report, Fatal> {
         check_path("the directory", &self.source)?;
-        check_path("--data-dir", &self.data_dir)?;
-        self.data_dir = without_missing_dirs(&self.data_dir);
+        self.data_dir = resolve_data_dir(&self.data_dir)?;
         let own = MemberDir::new(&self.source)?;
         if own.has_own_data() && !own.has_etcd_data() {
             let what = format!("{} holds data of metastore, not of etcd", self.source.display());

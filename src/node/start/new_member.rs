@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use metastore_client::Report;
 
 use crate::{
-    config::{check_path, parse_cluster, without_missing_dirs},
+    config::{parse_cluster, resolve_data_dir},
     error::Fatal,
     node::{MemberDir, create_complete},
 };
@@ -30,8 +30,7 @@ impl NewMember {
     /// # Errors
     /// When they do not name one member.
     pub fn new(data_dir: PathBuf, id: u64, cluster: &str) -> Result<Self, Fatal> {
-        check_path("--data-dir", &data_dir)?;
-        let data_dir = without_missing_dirs(&data_dir);
+        let data_dir = resolve_data_dir(&data_dir)?;
         if id == 0 {
             return Err(Fatal::new("--id is 0", "ids count from 1"));
         }
