@@ -49,7 +49,8 @@ impl Lifecycle {
     fn present_peer_urls(&self, own: &Report, survey: &Survey) -> BTreeSet<String> {
         let listed = survey.side_of(own).chain([own]).flat_map(Report::listed_urls);
         let own_urls = self.own_urls();
-        listed.chain(self.callers.iter().cloned()).filter(|url| !own_urls.contains(url)).collect()
+        let in_use = self.callers.iter().chain(&survey.reached_urls).cloned();
+        listed.chain(in_use).filter(|url| !own_urls.contains(url)).collect()
     }
 
     /// Forces a cluster, unless the member's own side works, or may work behind a refused certificate.

@@ -320,6 +320,8 @@ impl Lifecycle {
         if !listed.is_empty() && listed.iter().all(|url| is_https(url)) {
             urls.retain(|url| is_https(url));
         }
+        // Streams use these URLs already, whatever their scheme.
+        urls.extend(survey.reached_urls.iter().cloned());
         urls.into_iter().filter(|url| !survey.has_asked(url)).take(survey.room()).collect()
     }
 

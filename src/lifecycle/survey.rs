@@ -184,25 +184,34 @@ pub enum Presence {
 
 /// Answers to one round of questions, by URL.
 #[derive(Debug, Clone, Default)]
-pub struct Survey(BTreeMap<String, Result<Report, Unanswered>>);
+pub struct Survey {
+    /// URLs at which the transport has last reached the peers. They may differ from the listed ones.
+    pub(super) reached_urls: BTreeSet<String>,
+    answers: BTreeMap<String, Result<Report, Unanswered>>,
+}
 
 impl Survey {
+    /// Begins a survey that includes the URLs at which the peers were last reached.
+    pub fn new(reached_urls: BTreeSet<String>) -> Self {
+        Self { reached_urls, answers: BTreeMap::new() }
+    }
+
     /// Adds the answer from a URL.
     pub fn add(&mut self, url: String, answer: Result<Report, Unanswered>) {
-        self.0.insert(url, answer);
+        self.answers.insert(url, answer);
     }
 
     pub(super) fn has_asked(&self, url: &str) -> bool {
-        self.0.contains_key(url)
+        self.answers.contains_key(url)
     }
 
     /// Returns the number of URLs that may still be asked.
     pub(super) fn room(&self) -> usize {
-        MAX_URLS.saturating_sub(self.0.len())
+        MAX_URLS.saturating_sub(self.answers.len())
     }
 
     pub(super) fn answer(&self, url: &str) -> Option<Result<&Report, &Unanswered>> {
-        self.0.get(url).map(Result::as_ref)
+        self.answers.get(url).map(Result::as_ref)
     }
 
     /// Returns the report from a URL, if it comes from a member of a cluster that could be joined.
@@ -212,7 +221,7 @@ impl Survey {
 
     /// Returns the URLs at which a process runs but gave no report, each with the reason.
     pub(super) fn hidden(&self) -> impl Iterator<Item = (&String, &str)> {
-        self.0.iter().filter_map(|(url, answer)| {
+        self.answers.iter().filter_map(|(url, answer)| {
             let failure = answer.as_ref().err()?;
             (failure.presence != Presence::Absent).then_some((url, failure.why.as_str()))
         })
@@ -220,7 +229,7 @@ impl Survey {
 
     /// Returns the reports of the members of this cluster, or of any cluster.
     pub(super) fn running(&self, cluster_id: Option<u64>) -> impl Iterator<Item = &Report> + Clone {
-        self.0.values().flatten().filter(move |report| {
+        self.answers.values().flatten().filter(move |report| {
             report.hello.cluster_id != 0
                 && cluster_id.is_none_or(|cluster_id| report.hello.cluster_id == cluster_id)
         })
@@ -228,7 +237,7 @@ impl Survey {
 
     /// Returns all reports, with their URLs.
     pub(super) fn reports(&self) -> impl Iterator<Item = (&String, &Report)> + Clone {
-        self.0.iter().filter_map(|(url, answer)| Some((url, answer.as_ref().ok()?)))
+        self.answers.iter().filter_map(|(url, answer)| Some((url, answer.as_ref().ok()?)))
     }
 
     /// Returns the reports that fit this one.

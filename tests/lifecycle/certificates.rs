@@ -1,6 +1,8 @@
 //! Members that run, but cannot ask each other because of their certificates.
 
-use metastore::lifecycle::Event;
+use std::collections::BTreeSet;
+
+use metastore::lifecycle::{Event, Presence, Survey, Unanswered};
 
 use super::{
     SHAPES, Shape,
@@ -101,6 +103,28 @@ fn a_force_ends_no_hidden_majority_that_only_calls() {
         world.reunite();
         world.settle();
         assert!((2..5).all(|at| world.serves(at)), "rule 2, unanimous: {is_unanimous}");
+    }
+}
+
+#[test]
+fn a_force_ends_no_hidden_member_that_has_not_moved_to_its_listed_url() {
+    for is_unanimous in [false, true] {
+        let mut world = with_certificates((3, 3, is_unanimous));
+        (0..3).for_each(|at| apply(&mut world, Action::Start, at));
+        world.stop_all();
+        world.machines[0].flags.force = true;
+        world.launch(0);
+        world.deliver(0, Event::CallersAwaited);
+
+        // Nothing listens at the listed URLs yet.
+        let reached_url = "http://1:2";
+        let mut survey = Survey::new(BTreeSet::from([reached_url.to_owned()]));
+        for url in world.lifecycle(0).to_ask(&survey) {
+            let presence = if url == reached_url { Presence::Untrusted } else { Presence::Absent };
+            survey.add(url, Err(Unanswered { why: "no report".to_owned(), presence }));
+        }
+        world.deliver(0, Event::Surveyed(survey));
+        assert!(world.machines[0].process.is_none(), "rule 2, unanimous: {is_unanimous}");
     }
 }
 

@@ -96,16 +96,13 @@ impl Surveyor {
 
     /// Makes one survey, and carries out everything that follows from it.
     async fn survey(&self, time_limit: Duration) -> Result<(), Fatal> {
-        let mut survey = Survey::default();
-        let mut urls = self.parts.lifecycle.ask(|lifecycle| lifecycle.to_ask(&survey));
-        // A peer may be at another URL than the listed one.
         let reached = match self.parts.handle.joined() {
             Ok(running) => running.directory.peers(),
             Err(_) => Vec::from_iter(self.parts.stored_reached_urls()),
         };
-        urls.extend(
-            reached.into_iter().filter(|(id, _)| *id != self.parts.config.id).map(|it| it.1),
-        );
+        let of_peers = reached.into_iter().filter(|(id, _)| *id != self.parts.config.id);
+        let mut survey = Survey::new(of_peers.map(|(_, url)| url).collect());
+        let mut urls = self.parts.lifecycle.ask(|lifecycle| lifecycle.to_ask(&survey));
         while !urls.is_empty() {
             let answers =
                 join_all(urls.iter().map(|url| self.ask_for_report(url, time_limit))).await;
