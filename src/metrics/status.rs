@@ -31,6 +31,8 @@ pub struct NodeStatus {
     pub first_index: u64,
     /// Index of the last entry in the log.
     pub last_index: u64,
+    /// Term of the last entry in the log. Raft compares it before the index to find the newer log.
+    pub last_term: u64,
     /// Index of the newest snapshot.
     pub snapshot_index: u64,
     /// The store's revision.

@@ -74,6 +74,7 @@ async fn status_has_every_documented_field_and_follows_the_log() {
             "first_index",
             "id",
             "last_index",
+            "last_term",
             "leader_id",
             "learner",
             "peers",
@@ -100,6 +101,7 @@ async fn status_has_every_documented_field_and_follows_the_log() {
         let number = |field: &str| after[field].as_u64().expect("a number");
         assert!(number("applied_index") <= number("commit_index"));
         assert!(number("commit_index") <= number("last_index"));
+        assert_eq!(number("last_term"), number("term"));
         (number("revision") == 2 && number("applied_index") > before["applied_index"].as_u64()?)
             .then_some(())
     })
