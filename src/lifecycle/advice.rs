@@ -23,8 +23,9 @@ const KEEP: &str = "keep its data directory, which may hold writes that the othe
     reads and `snapshot save` show its state)";
 
 /// Way to continue from a single member. A restore of its snapshot would lack the last writes of its
-/// log, and would not stop its former peers.
-const RECOVER: &str = "start it once with --force-new-cluster, then check its status";
+/// log, and would not stop its former peers. The member that a message names may lag behind others.
+const RECOVER: &str = "recover from the member with the newest data (start it once with \
+    --force-new-cluster, then check its status)";
 
 /// Way to end the wait of an empty founder. A restart forgets the data that the founder has met, so
 /// with `new` it could found an empty cluster.
@@ -114,8 +115,8 @@ pub(super) fn at_url_of_other_founder(url: &str) -> String {
 pub(super) fn cluster_without_quorum(id: u64, witness: &Report) -> String {
     format!(
         "member {} has already been bootstrapped: {} belongs to an earlier founding, which has no \
-         quorum; keep its data, and start its peers or recover from it ({RECOVER}); to \
-         found an empty cluster instead, stop it and start the waiting members again",
+         quorum; keep its data, and start its peers or {RECOVER}; to found an empty cluster instead, stop \
+         it and its peers, and start the waiting members again",
         id_text(id),
         place(witness)
     )
@@ -124,8 +125,8 @@ pub(super) fn cluster_without_quorum(id: u64, witness: &Report) -> String {
 pub(super) fn restored_again(id: u64, witness_url: &str) -> String {
     format!(
         "the cluster is forming: member {} has run before on the same restored or imported data, and \
-         the member at {witness_url} may have later writes; keep its data, and start its peers or recover \
-         from it ({RECOVER}); to go back to the restored data instead, first stop that member and all that \
+         the member at {witness_url} may have later writes; keep its data, and start its peers or \
+         {RECOVER}; to go back to the restored data instead, first stop that member and all that \
          follow it, and keep their data aside; then start this one again, and restore or import the others",
         id_text(id)
     )
@@ -139,8 +140,8 @@ pub(super) fn empty_beside_other_id(peer: &Report) -> String {
     format!(
         "cluster ID mismatch: {} runs in cluster {}, which may be this member's; keep its data; if \
          this member has never run, correct --initial-cluster or its state; otherwise \
-         {REPLACE}; if that cluster has no quorum, first start its members or recover from one \
-         ({RECOVER}); to found an empty cluster instead, {by_token}stop that cluster and start the \
+         {REPLACE}; if that cluster has no quorum, first start its members or {RECOVER}; \
+         to found an empty cluster instead, {by_token}stop that cluster and start the \
          waiting members again",
         place(peer),
         id_text(peer.hello.cluster_id)
@@ -254,10 +255,7 @@ pub(super) fn older_copy(id: u64, peer: u64, copied: &DurableState, known: &Dura
             id_text(id),
             id_text(peer)
         ),
-        format!(
-            "keep it aside; if the others have a quorum, {REPLACE}; otherwise recover from the member \
-             with the newest data ({RECOVER})"
-        ),
+        format!("keep it aside; if the others have a quorum, {REPLACE}; otherwise {RECOVER}"),
     )
 }
 
@@ -321,8 +319,8 @@ pub(super) fn rival_with_quorum(rival: &Report, own: &Report, reporter: Option<&
     let source = reporter.map_or_else(String::new, |peer| format!(", says {}", place(peer)));
     // A force does nothing to a cluster of one, which needs none.
     let alone = match own.members().members.len() {
-        1 => String::new(),
-        _ => format!("to go on from this member alone, {RECOVER}; "),
+        1 => "",
+        _ => "to go on from this member alone, start it once with --force-new-cluster; ",
     };
     format!(
         "{}, and a quorum{source}; this member acknowledges nothing meanwhile; {KEEP}; stop all members \
@@ -446,8 +444,7 @@ pub(super) fn removed_and_applying(id: u64) -> String {
 pub(super) fn older_copy_and_applying(older_copy: &Fatal) -> String {
     format!(
         "{}; this member replaces itself once a quorum runs without it and admits it (its log says why \
-         not); without a quorum, keep its data, and recover from the member with the newest data \
-         ({RECOVER})",
+         not); without a quorum, keep its data, and {RECOVER}",
         older_copy.what
     )
 }
@@ -468,10 +465,9 @@ pub(super) fn no_quorum_to_join(
     });
     format!(
         "{what}; it joins once a quorum runs, but reaches none in the cluster of {}{silent}; check \
-         the network, and start the other members; if their data are lost too, recover from the member \
-         with the newest data ({RECOVER}); to found an empty cluster instead, stop all members, \
-         keep their data aside, and start them without data (as etcd, with \
-         --initial-cluster-state=new)",
+         the network, and start the other members; if their data are lost too, {RECOVER}; to found an \
+         empty cluster instead, stop all members, keep their data aside, and start them without data \
+         (as etcd, with --initial-cluster-state=new)",
         place(witness)
     )
 }
@@ -479,8 +475,7 @@ pub(super) fn no_quorum_to_join(
 pub(super) fn majority_lost() -> String {
     format!(
         "too many members have lost their data for a quorum; keep this member's data directory, and \
-         recover from the member with the newest data ({RECOVER}); the members without data then \
-         join by themselves"
+         {RECOVER}; the members without data then join by themselves"
     )
 }
 
@@ -488,8 +483,7 @@ pub(super) fn no_vote_without_state() -> String {
     format!(
         "this member has no vote until a leader has sent it the data, and it reaches no quorum of the \
          others: check the network, and start the members that are down; if the cluster stays without a \
-         leader, stop all members, recover from the one with the newest data ({RECOVER}), and add this \
-         member again, with another directory"
+         leader, stop all members, {RECOVER}, and add this member again, with another directory"
     )
 }
 

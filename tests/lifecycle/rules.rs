@@ -35,6 +35,8 @@ fn check_advice(text: &str) {
         && (!says(&REPLACING_ONE) || says(&["keep"]))
         && (!says(&REPLACING_SEVERAL) || says(&["keep their data"]));
     assert!(is_safe, "rule 4: this advice gives up data: {text}");
+    let forces_any = says(&["recover from"]) && !says(&["with the newest data"]);
+    assert!(!forces_any, "rule 4: this advice may force a member that lags: {text}");
 }
 
 impl World {
