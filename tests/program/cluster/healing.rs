@@ -78,6 +78,15 @@ async fn a_wiped_member_comes_back_in_the_same_process_and_keeps_its_new_id() {
 }
 
 #[tokio::test]
+async fn a_wiped_founder_heals_in_a_directory_that_it_shares_with_an_added_member() {
+    let mut cluster = start(3, &[]).await;
+    cluster.join(4, 1).await;
+    assert_eq!(cluster.node(3).data().parent(), cluster.node(4).data().parent());
+    wipe_and_spawn(&mut cluster, 3);
+    healed(&cluster, 3, 3).await;
+}
+
+#[tokio::test]
 async fn outdated_damaged_and_corrupt_data_are_set_aside_and_the_dispensable_deleted() {
     let mut cluster = start(3, &[]).await;
     let data = cluster.node(3).data();
