@@ -40,7 +40,7 @@ use crate::{
         parse_port_number, parse_size,
     },
     error::Fatal,
-    node::{MemberDir, replacement},
+    node::{MemberDir, check_no_restore, replacement},
     replica::DEFAULT_PRIORITY,
     version::BUILD,
 };
@@ -380,6 +380,7 @@ impl Args {
         let is_replaced = replacement::resume(&mut config)?;
         if !config.has_data() && !is_replaced {
             if !config.join {
+                check_no_restore(&config.data_dir)?;
                 MemberDir::new(&config.data_dir)?.check_names(&config.cluster)?;
             }
             config.check_place()?;

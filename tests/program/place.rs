@@ -149,6 +149,14 @@ async fn data_of_another_member_id_is_refused_with_a_remedy() {
 }
 
 #[tokio::test]
+async fn an_unfinished_restore_under_another_id_forbids_an_empty_start() {
+    let home = Cluster::new(0);
+    fs::create_dir_all(home.dir().join("data/2.restoring")).expect("a directory");
+    let answer = failed_start(&mut Node::new(1, home.dir())).await;
+    assert!(answer.contains("2.restoring exists: an import or restore is under way"), "{answer}");
+}
+
+#[tokio::test]
 async fn implausibly_small_option_values_are_logged_with_their_unit() {
     let mut cluster = Cluster::new(1);
     cluster.node_mut(1).set("--request-timeout", "5");
