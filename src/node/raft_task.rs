@@ -228,7 +228,7 @@ impl SnapshotSender {
             return report(false);
         }
         let transfer = snapshot::Transfer {
-            url,
+            url: url.clone(),
             identity: self.identity,
             message,
             format: made.format,
@@ -237,7 +237,9 @@ impl SnapshotSender {
             sent: self.sent.clone(),
             rate: self.rate,
         };
-        let (client, logger) = (self.client.clone(), self.logger.clone());
+        let client = self.client.clone();
+        let logger = self.logger.clone();
+        let directory = self.directory.clone();
         let handle = self.handle.clone();
         self.runtime.spawn(async move {
             let outcome = tokio::select! {
@@ -245,6 +247,9 @@ impl SnapshotSender {
                 true = handle.until_marked_corrupt(true) => {
                     let why = "the CORRUPT alarm names this member";
                     Err(SendError::Failed(why.to_owned()))
+                }
+                () = directory.until_reached_elsewhere(to, &url) => {
+                    Err(SendError::Failed("it is reached at another URL now".to_owned()))
                 }
             };
             let success = outcome.is_ok();

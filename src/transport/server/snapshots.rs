@@ -71,6 +71,7 @@ async fn receive(
     // Raft ignores the snapshot of an earlier term, and a leader that fell silent must not keep the
     // next one from sending its own.
     let body = request.into_body().into_data_stream().take_until(joined.directory.end_of_term());
+    let body = body.take_until(joined.directory.until_called_elsewhere(from));
     let body = Body::from_stream(body).into_data_stream();
     let turn = take_turn(&server).await?;
     let to = joined.directory.identity().member_id;

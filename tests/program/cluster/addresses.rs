@@ -1,7 +1,7 @@
 //! Tests of listen addresses, advertised URLs, and changes of both.
 
 use std::{
-    fs,
+    fs, io,
     net::{IpAddr, SocketAddr, TcpListener, TcpStream},
     path::{Path, PathBuf},
     process::Command,
@@ -9,8 +9,13 @@ use std::{
 };
 
 use reqwest::Method;
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    sync::mpsc,
+    time::timeout,
+};
 
-use crate::process::{Cluster, Node, eventually, free_port, skipped};
+use crate::process::{Cluster, DEADLINE, Node, eventually, free_port, skipped};
 
 fn connects(host: &str, port: u16) -> bool {
     let address = SocketAddr::new(host.parse().expect("an address"), port);
@@ -19,6 +24,55 @@ fn connects(host: &str, port: u16) -> bool {
 
 async fn until_closed(port: u16) {
     eventually("the port is closed", async || (!connects("127.0.0.1", port)).then_some(())).await;
+}
+
+/// Forwards a port like Docker's `-p OUTSIDE:INSIDE`. A connection falls silent behind the text
+/// `stall_at` and the rest of its request's head, and stays open. Returns a message for each such one.
+async fn map_port(
+    outside: u16,
+    inside: u16,
+    stall_at: Option<&'static str>,
+) -> mpsc::UnboundedReceiver<()> {
+    let mapping = tokio::net::TcpListener::bind(("127.0.0.1", outside)).await.expect("free");
+    let (stalled, stalls) = mpsc::unbounded_channel();
+    tokio::spawn(async move {
+        while let Ok((from, _)) = mapping.accept().await {
+            tokio::spawn(forward(from, inside, stall_at, stalled.clone()));
+        }
+    });
+    stalls
+}
+
+async fn forward(
+    mut from: tokio::net::TcpStream,
+    port: u16,
+    stall_at: Option<&str>,
+    stalled: mpsc::UnboundedSender<()>,
+) -> io::Result<()> {
+    let mut to = tokio::net::TcpStream::connect(("127.0.0.1", port)).await?;
+    let (mut requests, mut to_caller) = from.split();
+    let (mut answers, mut to_member) = to.split();
+    let mut buffer = vec![0; 1 << 16];
+    let pass_requests = async {
+        while let length @ 1.. = requests.read(&mut buffer).await? {
+            let text = String::from_utf8_lossy(&buffer[..length]);
+            if stall_at.is_some_and(|mark| text.starts_with(mark)) {
+                let head = text.split_inclusive("\r\n\r\n").next().unwrap_or_default();
+                to_member.write_all(head.as_bytes()).await?;
+                return Ok(true);
+            }
+            to_member.write_all(&buffer[..length]).await?;
+        }
+        io::Result::Ok(false)
+    };
+    let has_stalled = tokio::select! {
+        has_stalled = pass_requests => has_stalled?,
+        _ = tokio::io::copy(&mut answers, &mut to_caller) => false,
+    };
+    if has_stalled && stalled.send(()).is_ok() {
+        std::future::pending::<()>().await;
+    }
+    Ok(())
 }
 
 async fn client_url(cluster: &Cluster, of: u64, via: u64) -> String {
@@ -54,18 +108,7 @@ async fn member_behind_a_port_mapping_listens_on_peer_host() {
     let inside = free_port();
     cluster.node_mut(3).set("--peer-host", format!("127.0.0.1:{inside}"));
     let outside = cluster.node(3).peer_port;
-    // Forwards like Docker's `-p OUTSIDE:INSIDE`.
-    let mapping = tokio::net::TcpListener::bind(("127.0.0.1", outside)).await.expect("free");
-    tokio::spawn(async move {
-        while let Ok((mut from, _)) = mapping.accept().await {
-            tokio::spawn(async move {
-                let Ok(mut to) = tokio::net::TcpStream::connect(("127.0.0.1", inside)).await else {
-                    return;
-                };
-                let _either_hung_up = tokio::io::copy_bidirectional(&mut from, &mut to).await;
-            });
-        }
-    });
+    map_port(outside, inside, None).await;
     cluster.start_all().await;
     cluster.http(3).put("key", "value").await;
     cluster.lead(3).await;
@@ -251,9 +294,8 @@ async fn a_silent_peer_does_not_keep_a_member_from_learning_its_new_url() {
     assert!(connects("127.0.0.1", port));
 }
 
-#[tokio::test]
-async fn a_member_that_needs_a_snapshot_gets_it_after_all_have_moved() {
-    let mut cluster = Cluster::start_with(3, &[("--snapshot-count", "10")]).await;
+/// Stops member 3, and writes until it needs a snapshot.
+async fn leave_third_behind(cluster: &mut Cluster) {
     cluster.node_mut(3).stop().await;
     let needed = cluster.http(1).status("last_index").await + 2;
     eventually("the logs are truncated", async || {
@@ -262,6 +304,36 @@ async fn a_member_that_needs_a_snapshot_gets_it_after_all_have_moved() {
         (first.min(cluster.http(2).status("first_index").await) > needed).then_some(())
     })
     .await;
+}
+
+#[tokio::test]
+async fn a_stalled_snapshot_goes_on_at_the_url_at_which_its_receiver_is_reached_next() {
+    let mut cluster = Cluster::new(3);
+    (1..=3).for_each(|id| cluster.node_mut(id).set("--snapshot-count", "10"));
+    let inside = free_port();
+    cluster.node_mut(3).set("--peer-host", format!("127.0.0.1:{inside}"));
+    let mut stalls =
+        map_port(cluster.node(3).peer_port, inside, Some("POST /raft/snapshot ")).await;
+    let next_port = free_port();
+    map_port(next_port, inside, None).await;
+    cluster.start_all().await;
+    cluster.lead(1).await;
+    leave_third_behind(&mut cluster).await;
+    cluster.node_mut(3).spawn();
+    timeout(DEADLINE, stalls.recv()).await.expect("a transfer");
+
+    let body = format!("{{\"peer_url\":\"http://127.0.0.1:{next_port}\"}}");
+    cluster.http(1).expect(204, Method::PUT, "/-/members/3", &body).await;
+    cluster.node(3).wait_log("installed the snapshot of").await;
+    let log = cluster.node(1).log();
+    assert!(log.contains("it is reached at another URL now"), "{log}");
+    assert!(!log.contains("another snapshot is being received"), "{log}");
+}
+
+#[tokio::test]
+async fn a_member_that_needs_a_snapshot_gets_it_after_all_have_moved() {
+    let mut cluster = Cluster::start_with(3, &[("--snapshot-count", "10")]).await;
+    leave_third_behind(&mut cluster).await;
     for id in 1..=2 {
         cluster.node_mut(id).stop().await;
     }
@@ -287,11 +359,11 @@ async fn member_with_an_unavailable_address_starts_after_the_suggested_fix() {
 
     node.set("--peer-host", "192.0.2.1");
     node.spawn();
-    assert_eq!(node.wait_exit(crate::process::DEADLINE).await, Some(1));
+    assert_eq!(node.wait_exit(DEADLINE).await, Some(1));
     assert!(node.failure().contains("in --peer-host, or 0.0.0.0 for all"), "{}", node.failure());
     node.unset("--peer-host");
     node.spawn();
-    assert_eq!(node.wait_exit(crate::process::DEADLINE).await, Some(1));
+    assert_eq!(node.wait_exit(DEADLINE).await, Some(1));
     let answer = node.failure();
     assert!(answer.contains("start the member with it in --cluster, as in 1=http://"), "{answer}");
 
