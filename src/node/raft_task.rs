@@ -228,7 +228,7 @@ impl SnapshotSender {
             return report(false);
         }
         let transfer = snapshot::Transfer {
-            url: url.clone(),
+            url,
             identity: self.identity,
             message,
             format: made.format,
@@ -239,17 +239,14 @@ impl SnapshotSender {
         };
         let client = self.client.clone();
         let logger = self.logger.clone();
-        let directory = self.directory.clone();
+        let stream_reopened = self.directory.next_link(to);
         let handle = self.handle.clone();
         self.runtime.spawn(async move {
             let outcome = tokio::select! {
-                outcome = snapshot::send(&client, transfer) => outcome,
+                outcome = snapshot::send_beside_stream(&client, transfer, stream_reopened) => outcome,
                 true = handle.until_marked_corrupt(true) => {
                     let why = "the CORRUPT alarm names this member";
                     Err(SendError::Failed(why.to_owned()))
-                }
-                () = directory.until_reached_elsewhere(to, &url) => {
-                    Err(SendError::Failed("it is reached at another URL now".to_owned()))
                 }
             };
             let success = outcome.is_ok();

@@ -290,25 +290,6 @@ impl Directory {
         self.peer_urls(id).into_iter().next()
     }
 
-    /// Waits until the stream to a peer is open, and its [`peer_url`](Self::peer_url) is no longer `url`.
-    /// A long call to `url` must end then: a dead machine closes no connections.
-    pub(crate) async fn until_reached_elsewhere(&self, peer: u64, url: &str) {
-        let mut links = self.subscribe_to_links();
-        while self.is_missing(peer) || self.peer_url(peer).is_some_and(|present| present == url) {
-            // `self` holds the sender.
-            let _never_closed = links.changed().await;
-        }
-    }
-
-    /// Returns a future that completes once a peer calls this member at another URL than it does now.
-    /// The peer has then given up its long calls, and their ends may never arrive.
-    pub(super) fn until_called_elsewhere(&self, peer: u64) -> impl Future<Output = ()> + use<> {
-        let mut streams = self.streams_from(peer);
-        let directory = self.clone();
-        let url = self.calls_at(peer);
-        async move { while streams.changed().await.is_ok() && directory.calls_at(peer) == url {} }
-    }
-
     /// Returns all URLs at which a member may be found, beginning with [`peer_url`](Self::peer_url).
     /// Returns none for an unknown member.
     pub fn peer_urls(&self, id: u64) -> Vec<String> {
@@ -414,6 +395,14 @@ impl Directory {
         self.shared.links.borrow().get(&peer).copied()
     }
 
+    /// Returns a future that completes once the stream to a peer has been opened anew.
+    pub(crate) fn next_link(&self, peer: u64) -> impl Future<Output = ()> + use<> {
+        let mut links = self.subscribe_to_links();
+        let present = links.borrow().get(&peer).copied();
+        let is_new = move |since: &Instant| Some(*since) != present;
+        async move { drop(links.wait_for(|links| links.get(&peer).is_some_and(is_new)).await) }
+    }
+
     /// Returns a receiver that is notified when the stream to any peer opens or ends.
     pub(crate) fn subscribe_to_links(&self) -> watch::Receiver<BTreeMap<u64, Instant>> {
         self.shared.links.subscribe()
@@ -453,12 +442,8 @@ impl Directory {
 
     /// Returns whether `peer` has opened a stream to this member since this one's start.
     pub(super) fn has_called(&self, peer: u64) -> bool {
-        self.calls_at(peer).is_some()
-    }
-
-    /// Returns the URL at which `peer` has last opened a stream to this member.
-    fn calls_at(&self, peer: u64) -> Option<String> {
-        self.shared.sources.lock().addresses.get(&peer)?.calls_at.clone()
+        let sources = self.shared.sources.lock();
+        sources.addresses.get(&peer).is_some_and(|address| address.calls_at.is_some())
     }
 
     /// Returns a receiver that changes whenever `peer` opens a stream to this member.

@@ -93,6 +93,7 @@ pub fn router(service: Arc<dyn PeerService>, client: PeerClient, options: Server
         options,
         streams: Mutex::default(),
         receiving: Arc::new(Semaphore::new(1)),
+        last_transfer: Mutex::default(),
         kept_files: snapshot::KeptFiles::default(),
         incompatible_peers: Throttle::new(LOG_INTERVAL),
         joining: Semaphore::new(MAX_JOINS),
@@ -129,6 +130,9 @@ struct Server {
     // ends the older one, so each member has at most one of each kind.
     streams: Mutex<HashMap<(u64, StreamKind), CancellationToken>>,
     receiving: Arc<Semaphore>,
+    // Needs a lock, because each request has a task. Held for one lookup.
+    /// Sender of the newest snapshot, and the token that ends its transfer.
+    last_transfer: Mutex<(u64, CancellationToken)>,
     kept_files: snapshot::KeptFiles,
     incompatible_peers: Throttle,
     joining: Semaphore,

@@ -14,6 +14,7 @@ use tokio::{
     sync::{OwnedSemaphorePermit, mpsc},
     time::timeout,
 };
+use tokio_util::sync::CancellationToken;
 
 use super::{Refusal, Server, ServerState};
 use crate::transport::snapshot::{self, Extent};
@@ -41,8 +42,8 @@ pub(super) async fn list_kept(
     State(server): ServerState,
     headers: HeaderMap,
 ) -> Result<Body, Refusal> {
-    server.admit(&headers)?;
-    let turn = take_turn(&server).await?;
+    let (caller, _) = server.admit(&headers)?;
+    let turn = take_turn(&server, caller.from).await?;
     let (lines, mut list) = mpsc::channel(1);
     tokio::task::spawn_blocking(move || {
         let offer = |line| lines.blocking_send(Ok::<_, Infallible>(line)).is_ok();
@@ -55,7 +56,14 @@ pub(super) async fn list_kept(
 }
 
 /// Returns the right to use the directory of the transfers.
-async fn take_turn(server: &Server) -> Result<OwnedSemaphorePermit, Refusal> {
+///
+/// Ends an earlier transfer of the member `from`. A leader has one for each receiver at a time
+/// (`Replica::send_snapshot`), so it has given that one up, perhaps on a dead connection.
+async fn take_turn(server: &Server, from: u64) -> Result<OwnedSemaphorePermit, Refusal> {
+    let (sender, abandoned) = server.last_transfer.lock().clone();
+    if sender == from {
+        abandoned.cancel();
+    }
     let turn = timeout(TURN_WAIT, Arc::clone(&server.receiving).acquire_owned()).await;
     let busy = || Refusal::new(StatusCode::CONFLICT, "another snapshot is being received");
     turn.ok().and_then(Result::ok).ok_or_else(busy)
@@ -71,9 +79,10 @@ async fn receive(
     // Raft ignores the snapshot of an earlier term, and a leader that fell silent must not keep the
     // next one from sending its own.
     let body = request.into_body().into_data_stream().take_until(joined.directory.end_of_term());
-    let body = body.take_until(joined.directory.until_called_elsewhere(from));
-    let body = Body::from_stream(body).into_data_stream();
-    let turn = take_turn(&server).await?;
+    let turn = take_turn(&server, from).await?;
+    let abandoned = CancellationToken::new();
+    *server.last_transfer.lock() = (from, abandoned.clone());
+    let body = Body::from_stream(body.take_until(abandoned.cancelled_owned())).into_data_stream();
     let to = joined.directory.identity().member_id;
     let receiver = Arc::clone(&server);
     // Needs a task of its own. Otherwise a caller that disconnects could stop it between a failure

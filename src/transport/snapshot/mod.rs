@@ -22,6 +22,8 @@ pub use hashes::SentHashes;
 pub use partial::{expire_partial, is_resumable};
 pub use send::{SendError, Transfer, send};
 
+pub(crate) use send::send_beside_stream;
+
 pub(super) use partial::KeptFiles;
 pub(super) use receive::{Extent, ReceiveError, discard, receive};
 

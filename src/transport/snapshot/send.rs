@@ -14,7 +14,7 @@ use std::{
 
 use axum::http::StatusCode;
 use bytes::Bytes;
-use futures_util::{StreamExt as _, stream};
+use futures_util::{FutureExt as _, StreamExt as _, stream};
 use prost::Message as _;
 use protobuf::Message as _;
 use raft::eraftpb::Message;
@@ -43,6 +43,10 @@ const MADE_UP: Duration = Duration::from_millis(20);
 /// limit means a slow link. If it slowed this down too, each attempt on a link that breaks often
 /// would end before it has sent anything new.
 const MIN_SKIP_RATE: u64 = 256 << 20;
+
+/// Time without progress after which a transfer is aborted, once raft's stream has had to be reopened. It
+/// outlasts the retransmissions of TCP after a short cut, because an abort wastes the present file.
+const REOPENED_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Image to send, and its receiver.
 #[derive(Debug, Clone)]
@@ -109,15 +113,35 @@ impl From<Fatal> for SendError {
 /// # Errors
 /// Fails if the image is damaged, or if the receiver did not confirm it.
 pub async fn send(client: &PeerClient, transfer: Transfer) -> Result<(), SendError> {
-    send_within(client, transfer, PROGRESS_TIMEOUT).await
+    send_beside_stream(client, transfer, std::future::pending()).await
+}
+
+/// Like [`send`], but waits less for progress once `stream_reopened` has completed. The transfer may
+/// then hang on an address that the stream has left, and a dead machine closes no connections.
+///
+/// # Errors
+/// As [`send`].
+pub(crate) async fn send_beside_stream(
+    client: &PeerClient,
+    transfer: Transfer,
+    stream_reopened: impl Future<Output = ()>,
+) -> Result<(), SendError> {
+    let steps = Arc::default();
+    tokio::select! {
+        outcome = send_within(client, transfer, &steps, PROGRESS_TIMEOUT) => outcome,
+        () = stream_reopened.then(|()| stalled(&steps, REOPENED_TIMEOUT)) => {
+            Err(SendError::Failed("no progress, although raft's messages get through".to_owned()))
+        }
+    }
 }
 
 async fn send_within(
     client: &PeerClient,
     transfer: Transfer,
+    steps: &Arc<AtomicU64>,
     progress_timeout: Duration,
 ) -> Result<(), SendError> {
-    let offered = ask_kept(client, &transfer, progress_timeout).await?;
+    let offered = ask_kept(client, &transfer, steps, progress_timeout).await?;
     let identity = transfer.identity;
     let url = transfer.url.clone();
     let to = transfer.message.get_to();
@@ -126,8 +150,7 @@ async fn send_within(
     let path = if plan.kept.is_empty() { PATH } else { REST_PATH };
     let (request, lapse) = client.lasting_stream(&url, path, &identity, to)?;
     let (buffers, mut body) = mpsc::channel::<io::Result<Bytes>>(BUFFERS);
-    let steps = Arc::new(AtomicU64::new(0));
-    let progress = Arc::clone(&steps);
+    let progress = Arc::clone(steps);
     let reading = tokio::task::spawn_blocking(move || {
         let read = read_image(&plan, &buffers, &progress);
         if read.is_err() {
@@ -152,7 +175,7 @@ async fn send_within(
     let result = tokio::select! {
         done = exchange => done,
         why = lapse.occurred() => Err(SendError::Failed(why)),
-        () = stalled(&steps, progress_timeout) => {
+        () = stalled(steps, progress_timeout) => {
             Err(SendError::Failed(format!("no progress for {progress_timeout:?}")))
         }
     };
@@ -170,6 +193,7 @@ async fn send_within(
 async fn ask_kept(
     client: &PeerClient,
     transfer: &Transfer,
+    steps: &AtomicU64,
     timeout: Duration,
 ) -> Result<Hashes, CallError> {
     let Transfer { url, identity, message, sent, .. } = transfer;
@@ -195,6 +219,7 @@ async fn ask_kept(
             time::timeout(timeout, response.chunk()).await.map_err(silent)?.map_err(broken)?
     {
         list.extend_from_slice(&lines);
+        steps.fetch_add(1, Ordering::Relaxed);
     }
     Ok(hashes::parse(&list))
 }
@@ -449,7 +474,8 @@ mod tests {
             sent: SentHashes::default(),
             rate: 0,
         };
-        let failure = send_within(&client, transfer, Duration::from_millis(50)).await.unwrap_err();
+        let limit = Duration::from_millis(50);
+        let failure = send_within(&client, transfer, &Arc::default(), limit).await.unwrap_err();
         let SendError::Failed(why) = failure else { panic!("{failure:?}") };
         assert!(why.contains("no progress"), "{why}");
     }

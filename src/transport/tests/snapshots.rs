@@ -24,6 +24,12 @@ use crate::{
     transport::snapshot::{self, SendError, Transfer},
 };
 
+/// Returns members 1 and 2 of a cluster of three, so that a test can send requests as another leader.
+fn pair_of_three() -> (Node, Node) {
+    let mut nodes = nodes(3);
+    (nodes.remove(0), nodes.remove(0))
+}
+
 fn snapshot_message(from: u64, to: u64) -> Message {
     let mut message = heartbeat(from, to, 0);
     message.set_msg_type(MessageType::MsgSnapshot);
@@ -51,11 +57,13 @@ fn is_empty(dir: &Path) -> bool {
     fs::read_dir(dir).expect("readable").next().is_none()
 }
 
-/// Waits until a member has finished with the transfer that it was receiving.
+/// Waits until a member has finished with the transfer that it was receiving. Asks as member 3,
+/// because a request of the sender would end that transfer.
 async fn until_idle(node: &Node) {
     loop {
-        let answer = node.post("/raft/snapshot/kept", 1).send().await.expect("an answer");
+        let answer = node.post("/raft/snapshot/kept", 3).send().await.expect("an answer");
         if answer.status() != StatusCode::CONFLICT {
+            assert_eq!(answer.status(), StatusCode::OK);
             answer.bytes().await.expect("a whole list");
             return;
         }
@@ -111,7 +119,7 @@ fn checkpoint() -> (tempfile::TempDir, PathBuf) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_image_arrives_whole_with_its_message() {
-    let (one, mut two) = pair();
+    let (one, mut two) = pair_of_three();
     let image = image();
     let leftover = two.snapshot_dir.path().join("recv-42-3-1");
     fs::create_dir(&leftover).expect("writable");
@@ -134,7 +142,7 @@ async fn an_image_arrives_whole_with_its_message() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn sending_a_damaged_checkpoint_fails() {
-    let (one, mut two) = pair();
+    let (one, mut two) = pair_of_three();
     let (dir, table) = checkpoint();
     let (image, sound) = (dir.path().join("image"), Arc::default());
     let content = fs::read(&table).expect("readable");
@@ -157,7 +165,7 @@ async fn sending_a_damaged_checkpoint_fails() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_snapshot_that_the_receiver_refuses_is_removed() {
-    let (one, two) = pair();
+    let (one, two) = pair_of_three();
     *two.service.refuse_snapshots.lock() = true;
     let failure = send(&one, &two, image().path()).await.expect_err("refused");
     assert!(failure.contains("not now"), "{failure}");
@@ -166,7 +174,7 @@ async fn a_snapshot_that_the_receiver_refuses_is_removed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_receiver_that_cannot_store_says_so() {
-    let (one, two) = pair();
+    let (one, two) = pair_of_three();
     fs::remove_dir(two.snapshot_dir.path()).expect("empty");
     let small = tempfile::tempdir().expect("a directory");
     fs::write(small.path().join("CURRENT"), b"x").expect("writable");
@@ -176,7 +184,7 @@ async fn a_receiver_that_cannot_store_says_so() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_image_that_does_not_fit_the_disk_is_refused_before_its_first_file() {
-    let (one, two) = pair();
+    let (one, two) = pair_of_three();
     let image = tempfile::tempdir().expect("a directory");
     let disk = DiskSpace::of(two.snapshot_dir.path()).expect("a file system");
     let sparse = fs::File::create(image.path().join("000001.sst")).expect("writable");
@@ -189,7 +197,7 @@ async fn an_image_that_does_not_fit_the_disk_is_refused_before_its_first_file() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_image_with_a_directory_in_it_is_not_sent() {
-    let (one, two) = pair();
+    let (one, two) = pair_of_three();
     let image = image();
     fs::create_dir(image.path().join("sub")).expect("writable");
     let failure = send(&one, &two, image.path()).await.expect_err("not plain");
@@ -217,7 +225,7 @@ fn transfer(version: u32, message: &Message, files: &[(&str, &[u8])]) -> Vec<u8>
 
 #[tokio::test(flavor = "multi_thread")]
 async fn damaged_and_unsafe_images_are_refused_and_leave_nothing() {
-    let (_one, mut two) = pair();
+    let (_one, mut two) = pair_of_three();
     let good = snapshot_message(1, 2);
     let files: [(&str, &[u8]); 2] = [("A", b"some content"), ("B", b"more")];
     let whole = transfer(1, &good, &files);
@@ -264,7 +272,7 @@ async fn damaged_and_unsafe_images_are_refused_and_leave_nothing() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_interrupted_transfer_leaves_no_files_and_allows_the_next() {
-    let (_one, mut two) = pair();
+    let (_one, mut two) = pair_of_three();
     let whole = transfer(1, &snapshot_message(1, 2), &[("A", &[7; 100_000])]);
     let (chunks, body) = mpsc::unbounded_channel();
     let body = futures_util::stream::unfold(body, |mut body| async move {
@@ -278,7 +286,7 @@ async fn an_interrupted_transfer_leaves_no_files_and_allows_the_next() {
         tokio::task::yield_now().await;
     }
 
-    let second = two.post("/raft/snapshot", 1).body(whole.clone()).send().await;
+    let second = two.post("/raft/snapshot", 3).body(whole.clone()).send().await;
     assert_eq!(second.expect("an answer").status(), StatusCode::CONFLICT, "one at a time");
 
     chunks.send(Err(std::io::Error::other("the sender's disk failed"))).expect("sending");
@@ -296,11 +304,10 @@ async fn an_interrupted_transfer_leaves_no_files_and_allows_the_next() {
     assert!(two.snapshots.recv().await.is_some());
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn the_transfer_of_a_silent_leader_ends_with_its_term() {
+/// Begins a transfer from member 1 to member 2 whose last byte never comes. Returns its request.
+async fn begin_stalled(two: &Node) -> JoinHandle<reqwest::Result<reqwest::Response>> {
     use futures_util::{StreamExt as _, stream};
 
-    let (one, two) = pair();
     let mut part = transfer(1, &snapshot_message(1, 2), &[("A", b"some content")]);
     part.pop();
     let body = stream::iter([Ok::<_, std::io::Error>(part)]).chain(stream::pending());
@@ -312,8 +319,22 @@ async fn the_transfer_of_a_silent_leader_ends_with_its_term() {
         }
     };
     timeout(TIMEOUT, begun).await.expect("the transfer begins");
-    // A request that comes before the end of that transfer is not refused.
-    let mut early = tokio::spawn(two.post("/raft/snapshot/kept", 1).send());
+    silent
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stalled_transfer_gives_way_to_the_next_of_its_sender() {
+    let (one, two) = pair_of_three();
+    let _stalled = begin_stalled(&two).await;
+    send(&one, &two, image().path()).await.expect("the next one is taken");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_transfer_of_a_silent_leader_ends_with_its_term() {
+    let (one, two) = pair_of_three();
+    let silent = begin_stalled(&two).await;
+    // The next leader's request that comes before the end of that transfer is not refused.
+    let mut early = tokio::spawn(two.post("/raft/snapshot/kept", 3).send());
     assert!(timeout(TIMING.heartbeat, &mut early).await.is_err(), "it waits for its turn");
     let next_term = DurableState { term: 4, ..DurableState::default() };
     two.directory.set_durable_states(next_term, Arc::default());

@@ -326,7 +326,7 @@ async fn a_stalled_snapshot_goes_on_at_the_url_at_which_its_receiver_is_reached_
     cluster.http(1).expect(204, Method::PUT, "/-/members/3", &body).await;
     cluster.node(3).wait_log("installed the snapshot of").await;
     let log = cluster.node(1).log();
-    assert!(log.contains("it is reached at another URL now"), "{log}");
+    assert!(log.contains("although raft's messages get through"), "{log}");
     assert!(!log.contains("another snapshot is being received"), "{log}");
 }
 

@@ -87,7 +87,7 @@ async fn complete(transfer: &Transfer, to: &mut Node) -> u64 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn files_that_have_arrived_are_not_sent_again() {
-    let (one, mut two) = pair();
+    let (one, mut two) = pair_of_three();
     let image = tables();
     let transfer = transfer_of(&one, &two, image.path());
     break_off(&transfer, &two, 5 * MIB / 2).await;
@@ -97,7 +97,7 @@ async fn files_that_have_arrived_are_not_sent_again() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_newer_checkpoint_reuses_only_files_with_the_same_content() {
-    let (one, mut two) = pair();
+    let (one, mut two) = pair_of_three();
     let image = tables();
     let mut transfer = transfer_of(&one, &two, image.path());
     break_off(&transfer, &two, 7 * MIB / 2).await;
@@ -113,7 +113,7 @@ async fn a_newer_checkpoint_reuses_only_files_with_the_same_content() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_kept_file_that_was_damaged_is_sent_again() {
-    let (one, mut two) = pair();
+    let (one, mut two) = pair_of_three();
     let image = tables();
     let transfer = transfer_of(&one, &two, image.path());
     let kept = break_off(&transfer, &two, 7 * MIB / 2).await;
@@ -123,7 +123,7 @@ async fn a_kept_file_that_was_damaged_is_sent_again() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_kept_file_is_read_again_only_when_it_has_changed() {
-    let (one, two) = pair();
+    let (one, two) = pair_of_three();
     let image = tables();
     let kept = break_off(&transfer_of(&one, &two, image.path()), &two, 5 * MIB / 2).await;
     let is_offered = async || {
@@ -143,7 +143,7 @@ async fn a_kept_file_is_read_again_only_when_it_has_changed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn damage_in_a_file_that_is_not_sent_again_is_found() {
-    let (one, two) = pair();
+    let (one, two) = pair_of_three();
     let (dir, table) = checkpoint();
     let mut damaged = fs::read(&table).expect("readable");
     damaged[1 << 20] ^= 1;
@@ -158,7 +158,7 @@ async fn damage_in_a_file_that_is_not_sent_again_is_found() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn kept_files_give_way_to_a_sender_that_does_not_resume_and_expire() {
-    let (one, mut two) = pair();
+    let (one, mut two) = pair_of_three();
     let first = tables();
     let kept = break_off(&transfer_of(&one, &two, first.path()), &two, 5 * MIB / 2).await;
     snapshot::expire_partial(two.snapshot_dir.path(), SystemTime::now());
@@ -178,7 +178,7 @@ async fn kept_files_give_way_to_a_sender_that_does_not_resume_and_expire() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_directory_of_somebody_else_with_a_list_of_hashes_is_left_alone() {
-    let (one, two) = pair();
+    let (one, two) = pair_of_three();
     let foreign = two.snapshot_dir.path().join("recv-2025-12-01");
     fs::create_dir(&foreign).expect("a directory");
     for name in [sums::SUMS, "backup.db"] {
@@ -193,7 +193,7 @@ async fn a_directory_of_somebody_else_with_a_list_of_hashes_is_left_alone() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_receiver_of_an_earlier_version_gets_all_files_each_time() {
-    let (one, two) = pair();
+    let (one, two) = pair_of_three();
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let url = format!("http://{}", listener.local_addr().expect("bound"));
     let take = |body: axum::body::Body| async {
