@@ -114,7 +114,7 @@ pub(super) fn slip(path: &Path) -> Option<&'static str> {
 
 impl Config {
     /// Refuses a first start if this member's data are in another directory, or if the data
-    /// directory holds only members that `--cluster` does not list.
+    /// directory holds a member that `--cluster` does not list.
     ///
     /// # Errors
     /// The error names the directory that holds the data.
@@ -142,16 +142,16 @@ impl Config {
                 format!("an earlier start misread the name: move that directory to {dir}"),
             ));
         }
-        // Members may share a data directory, and the flags lack those that were added later. Beside
-        // a listed member, the founding shows whether this one is right: it needs that member.
+        // Members that found a cluster may share a data directory. A joining member may not know
+        // all other members.
         let is_listed = |id: &u64| self.cluster.iter().any(|entry| entry.id == *id);
-        let stored = stored_members(&self.data_dir);
-        match stored.first() {
-            Some(stranger) if !self.join && !stored.iter().any(is_listed) => Err(Fatal::new(
+        let stranger = stored_members(&self.data_dir).into_iter().find(|id| !is_listed(id));
+        match stranger {
+            Some(stranger) if !self.join => Err(Fatal::new(
                 format!("{dir} holds data of member {stranger}, not of member {}", self.id),
                 format!(
-                    "start it with --id {stranger}, or give this member another --data-dir, or \
-                     move that data away"
+                    "start it with --id {stranger}, or give this member another --data-dir; if the two \
+                     share a cluster, list member {stranger} in --cluster; otherwise move that data away"
                 ),
             )),
             _ => Ok(()),

@@ -78,11 +78,17 @@ async fn a_wiped_member_comes_back_in_the_same_process_and_keeps_its_new_id() {
 }
 
 #[tokio::test]
-async fn a_wiped_founder_heals_in_a_directory_that_it_shares_with_an_added_member() {
+async fn a_wiped_founder_heals_once_it_lists_an_added_member_in_its_directory() {
     let mut cluster = start(3, &[]).await;
     cluster.join(4, 1).await;
-    assert_eq!(cluster.node(3).data().parent(), cluster.node(4).data().parent());
     wipe_and_spawn(&mut cluster, 3);
+    assert_eq!(cluster.node_mut(3).wait_exit(STOP_LIMIT).await, Some(1));
+    let refusal = cluster.node(3).failure();
+    assert!(refusal.contains("list member 4 in --cluster"), "{refusal}");
+
+    let urls = Vec::from_iter((1..=4).map(|id| cluster.node(id).peer_url()));
+    cluster.node_mut(3).set("--cluster", urls.join(","));
+    cluster.node_mut(3).spawn();
     healed(&cluster, 3, 3).await;
 }
 
