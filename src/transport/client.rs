@@ -64,6 +64,7 @@ pub struct PeerClient {
     http: Dialer,
     // Needs a lock, because each stream has a task. Held for one pass over the peers.
     pins: Arc<Mutex<HashMap<u64, Weak<AddressPin>>>>,
+    hello_timeout: Duration,
 }
 
 /// Address to which a peer's URL has led. Calls to that peer try it first until the pin is dropped.
@@ -171,7 +172,12 @@ impl PeerClient {
                 "check the limit on open files",
             )
         })?;
-        Ok(Self { http, pins: Arc::default() })
+        Ok(Self { http, pins: Arc::default(), hello_timeout: QUESTION_TIMEOUT })
+    }
+
+    /// Returns a client whose hellos wait this long for their answer.
+    pub(crate) fn with_hello_timeout(&self, hello_timeout: Duration) -> Self {
+        Self { hello_timeout, ..self.clone() }
     }
 
     /// Returns this client with the pinned addresses of another. It keeps its own connections.
@@ -222,7 +228,7 @@ impl PeerClient {
     /// so often that a pooled connection would outlive every change of the host name's address.
     fn hello_request(&self, url: &str) -> RequestBuilder {
         let request = self.http.get(format!("{url}/raft/founding"));
-        request.timeout(QUESTION_TIMEOUT).header(CONNECTION, "close")
+        request.timeout(self.hello_timeout).header(CONNECTION, "close")
     }
 
     /// Like [`hello`](Self::hello), and tells the peer this member's cluster, id and URLs.

@@ -40,6 +40,9 @@ const FIRST_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum time for an answer to any other survey.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Maximum time for an answer before a force, however long the election timeout is.
+const MAX_FORCE_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// Asks the other members on behalf of this member's lifecycle.
 pub(in crate::node) struct Surveyor {
     pub parts: Arc<Parts>,
@@ -49,19 +52,21 @@ impl Surveyor {
     /// Makes the first survey of a member with data. A force is complete when this returns, because
     /// scripts take its flag off as soon as the member answers.
     pub async fn survey_at_start(&self) -> Result<(), Fatal> {
-        if self.parts.lifecycle.ask(Lifecycle::needs_force) {
-            slog::info!(
-                self.parts.logger,
-                "forcing a cluster in {CALLER_WAIT:?}, unless a majority runs"
-            );
-            sleep(CALLER_WAIT).await;
-            self.parts.lifecycle.handle(Event::CallersAwaited)?;
+        let Parts { lifecycle, logger, config, .. } = &*self.parts;
+        if !lifecycle.ask(Lifecycle::needs_force) {
+            return self.survey(FIRST_TIMEOUT).await;
         }
-        self.survey(FIRST_TIMEOUT).await?;
+        slog::info!(logger, "forcing a cluster in {CALLER_WAIT:?}, unless a majority runs");
+        sleep(CALLER_WAIT).await;
+        lifecycle.handle(Event::CallersAwaited)?;
+        // A late peer counts as stopped, and a first answer with TLS takes three round trips. The
+        // election timeout tells how slow the operator expects those to be.
+        let time_limit = (2 * config.election_timeout).clamp(TIMEOUT, MAX_FORCE_TIMEOUT);
+        self.survey(time_limit).await?;
         // Another force may have the turn.
-        while self.parts.lifecycle.ask(Lifecycle::needs_force) {
+        while lifecycle.ask(Lifecycle::needs_force) {
             sleep(FORMING_PAUSE).await;
-            self.survey(TIMEOUT).await?;
+            self.survey(time_limit).await?;
         }
         Ok(())
     }
@@ -163,10 +168,11 @@ impl Surveyor {
 
     async fn ask_for_report(&self, url: &str, time_limit: Duration) -> Result<Report, Unanswered> {
         let question = async {
-            let hello = match self.hello(url).await {
+            let hello = match self.hello(url, time_limit).await {
                 // An older copy may be from before the members changed to https.
                 Err(refusal @ CallError::Refused { status: 400, .. }) if !is_https(url) => {
-                    self.hello(&url.replacen("http", "https", 1)).await.map_err(|_| refusal)?
+                    let secure_url = url.replacen("http", "https", 1);
+                    self.hello(&secure_url, time_limit).await.map_err(|_| refusal)?
                 }
                 Err(refusal @ CallError::Refused { status: 404, .. }) => {
                     let members = self.parts.client.etcd_members(url).await.ok_or(refusal)?;
@@ -213,16 +219,16 @@ impl Surveyor {
 
     /// Asks for a report. A running member and a restored founder introduce themselves, so that the peer
     /// can ask back.
-    async fn hello(&self, url: &str) -> Result<FoundingHello, CallError> {
+    async fn hello(&self, url: &str, time_limit: Duration) -> Result<FoundingHello, CallError> {
+        let client = self.parts.client.with_hello_timeout(time_limit);
         let Ok(running) = self.parts.handle.joined() else {
-            let client = &self.parts.client;
             return match self.parts.lifecycle.ask(Lifecycle::introduction) {
                 Some((cluster_id, urls)) => client.hello_from_founder(url, cluster_id, urls).await,
                 None => client.hello(url).await,
             };
         };
         let directory = &running.directory;
-        let hello = self.parts.client.hello_from(url, directory).await?;
+        let hello = client.hello_from(url, directory).await?;
         // The list may have a wrong URL for a member that has moved since this one reached it.
         if hello.cluster_id == running.identity.cluster_id {
             for (id, url) in &hello.reached_urls {

@@ -1,6 +1,6 @@
 //! Starts that could give one cluster two histories.
 
-use std::{fs, net::TcpListener};
+use std::{fs, net::TcpListener, time::Duration};
 
 use axum::Router;
 use metastore::{
@@ -290,15 +290,29 @@ async fn a_force_spares_a_running_majority_and_a_mistaken_one_can_be_corrected()
     assert!(status_number(&site, 1, "term").await > status_number(&site, 0, "term").await);
 }
 
-#[tokio::test]
-async fn a_force_is_refused_beside_a_peer_without_a_common_protocol() {
+/// Founds a cluster, and puts a peer without a common protocol in the place of member 1.
+async fn beside_newer_peer(answer_delay: Duration) -> Site {
     let site = Site::new();
     drop(found(&site, [0, 1], "value").await);
     let protocol = [("x-metastore-protocol", (PROTOCOL.newest() + 1).to_string())];
-    let newer_peer = Router::new().fallback(async move || protocol);
+    let newer_peer = Router::new().fallback(async move || {
+        tokio::time::sleep(answer_delay).await;
+        protocol
+    });
     let listener = tokio::net::TcpListener::bind(site.peer_url(1).replace("http://", "")).await;
     tokio::spawn(axum::serve(listener.expect("a free port"), newer_peer).into_future());
+    site
+}
 
+#[tokio::test]
+async fn a_force_waits_for_a_slow_peer_as_long_as_the_election_timeout_suggests() {
+    let site = beside_newer_peer(Duration::from_millis(2500)).await;
+    site.refuses(0, &[FORCE, "--election-timeout=5000"], "a majority of the cluster may run").await;
+}
+
+#[tokio::test]
+async fn a_force_is_refused_beside_a_peer_without_a_common_protocol() {
+    let site = beside_newer_peer(Duration::ZERO).await;
     site.refuses(0, &[FORCE], "a majority of the cluster may run").await;
     assert!(site.log(0).contains("upgrade this member"), "{}", site.log(0));
 }
