@@ -201,6 +201,7 @@ pub(super) struct SnapshotSender {
     pub wanted: Sender<()>,
     pub newest: Newest,
     pub sent: snapshot::SentHashes,
+    pub reopenings: snapshot::Reopenings,
     /// Rate limit of each transfer in bytes per second; 0 means none.
     pub rate: u64,
     /// Receives the error when a snapshot is damaged, and the time when the leader is lost.
@@ -239,9 +240,11 @@ impl SnapshotSender {
         };
         let client = self.client.clone();
         let logger = self.logger.clone();
-        let stream_reopened = self.directory.next_link(to);
+        let next_link = self.directory.next_link(to);
+        let reopenings = self.reopenings.clone();
         let handle = self.handle.clone();
         self.runtime.spawn(async move {
+            let stream_reopened = reopenings.first(to, next_link);
             let outcome = tokio::select! {
                 outcome = snapshot::send_beside_stream(&client, transfer, stream_reopened) => outcome,
                 true = handle.until_marked_corrupt(true) => {
@@ -252,7 +255,7 @@ impl SnapshotSender {
             let success = outcome.is_ok();
             let is_full = matches!(outcome, Err(SendError::NoRoom(_)));
             match outcome {
-                Ok(()) => {}
+                Ok(()) => reopenings.reset(to),
                 Err(SendError::Damaged(fatal)) => return handle.fail(fatal),
                 Err(SendError::Failed(why) | SendError::NoRoom(why)) => slog::warn!(
                     logger,

@@ -362,6 +362,7 @@ impl Parts {
             wanted,
             newest,
             sent: transport::snapshot::SentHashes::default(),
+            reopenings: transport::snapshot::Reopenings::default(),
             rate: self.config.snapshot_send_rate,
             handle: self.handle.clone(),
             inbox: inbox.clone(),

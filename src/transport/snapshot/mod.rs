@@ -12,6 +12,7 @@
 mod hashes;
 mod partial;
 mod receive;
+mod reopenings;
 mod send;
 
 use std::{ops::RangeInclusive, time::Duration};
@@ -22,6 +23,7 @@ pub use hashes::SentHashes;
 pub use partial::{expire_partial, is_resumable};
 pub use send::{SendError, Transfer, send};
 
+pub(crate) use reopenings::Reopenings;
 pub(crate) use send::send_beside_stream;
 
 pub(super) use partial::KeptFiles;

@@ -44,8 +44,7 @@ const MADE_UP: Duration = Duration::from_millis(20);
 /// would end before it has sent anything new.
 const MIN_SKIP_RATE: u64 = 256 << 20;
 
-/// Time without progress after which a transfer is aborted, once raft's stream has had to be reopened. It
-/// outlasts the retransmissions of TCP after a short cut, because an abort wastes the present file.
+/// Time without progress after which a transfer is aborted, once raft's stream has had to be reopened.
 const REOPENED_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Image to send, and its receiver.
