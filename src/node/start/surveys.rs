@@ -56,12 +56,13 @@ impl Surveyor {
         if !lifecycle.ask(Lifecycle::needs_force) {
             return self.survey(FIRST_TIMEOUT).await;
         }
-        slog::info!(logger, "forcing a cluster in {CALLER_WAIT:?}, unless a majority runs");
-        sleep(CALLER_WAIT).await;
-        lifecycle.handle(Event::CallersAwaited)?;
         // A late peer counts as stopped, and a first answer with TLS takes three round trips. The
         // election timeout tells how slow the operator expects those to be.
         let time_limit = (2 * config.election_timeout).clamp(TIMEOUT, MAX_FORCE_TIMEOUT);
+        let wait = CALLER_WAIT + time_limit;
+        slog::info!(logger, "forcing a cluster in about {wait:?}, unless a majority runs");
+        sleep(CALLER_WAIT).await;
+        lifecycle.handle(Event::CallersAwaited)?;
         self.survey(time_limit).await?;
         // Another force may have the turn.
         while lifecycle.ask(Lifecycle::needs_force) {
@@ -109,8 +110,7 @@ impl Surveyor {
         let mut survey = Survey::new(of_peers.map(|(_, url)| url).collect());
         let mut urls = self.parts.lifecycle.ask(|lifecycle| lifecycle.to_ask(&survey));
         while !urls.is_empty() {
-            let answers =
-                join_all(urls.iter().map(|url| self.ask_for_report(url, time_limit))).await;
+            let answers = join_all(urls.iter().map(|url| self.await_report(url, time_limit))).await;
             urls.into_iter().zip(answers).for_each(|(url, answer)| survey.add(url, answer));
             urls = self.parts.lifecycle.ask(|lifecycle| lifecycle.to_ask(&survey));
         }
@@ -164,6 +164,21 @@ impl Surveyor {
             _ => {}
         }
         Ok(None)
+    }
+
+    /// Asks for a report. Before a force, asks an absent peer again until the time is over: a packet may
+    /// have been lost, or the peer may start while this member waits for another.
+    async fn await_report(&self, url: &str, time_limit: Duration) -> Result<Report, Unanswered> {
+        let deadline = Instant::now() + time_limit;
+        let asks_again = self.parts.lifecycle.ask(Lifecycle::needs_force);
+        loop {
+            let answer = self.ask_for_report(url, deadline - Instant::now()).await;
+            let is_absent = answer.as_ref().is_err_and(|it| it.presence == Presence::Absent);
+            if !asks_again || !is_absent || Instant::now() + FORMING_PAUSE >= deadline {
+                return answer;
+            }
+            sleep(FORMING_PAUSE).await;
+        }
     }
 
     async fn ask_for_report(&self, url: &str, time_limit: Duration) -> Result<Report, Unanswered> {

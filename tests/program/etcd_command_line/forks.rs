@@ -290,8 +290,9 @@ async fn a_force_spares_a_running_majority_and_a_mistaken_one_can_be_corrected()
     assert!(status_number(&site, 1, "term").await > status_number(&site, 0, "term").await);
 }
 
-/// Founds a cluster, and puts a peer without a common protocol in the place of member 1.
-async fn beside_newer_peer(answer_delay: Duration) -> Site {
+/// Founds a cluster, and puts a peer without a common protocol in the place of member 1. That peer
+/// closes its first `lost_calls` connections.
+async fn beside_newer_peer(answer_delay: Duration, lost_calls: usize) -> Site {
     let site = Site::new();
     drop(found(&site, [0, 1], "value").await);
     let protocol = [("x-metastore-protocol", (PROTOCOL.newest() + 1).to_string())];
@@ -300,19 +301,31 @@ async fn beside_newer_peer(answer_delay: Duration) -> Site {
         protocol
     });
     let listener = tokio::net::TcpListener::bind(site.peer_url(1).replace("http://", "")).await;
-    tokio::spawn(axum::serve(listener.expect("a free port"), newer_peer).into_future());
+    let listener = listener.expect("a free port");
+    tokio::spawn(async move {
+        for _ in 0..lost_calls {
+            drop(listener.accept().await?);
+        }
+        axum::serve(listener, newer_peer).await
+    });
     site
 }
 
 #[tokio::test]
 async fn a_force_waits_for_a_slow_peer_as_long_as_the_election_timeout_suggests() {
-    let site = beside_newer_peer(Duration::from_millis(2500)).await;
+    let site = beside_newer_peer(Duration::from_millis(2500), 0).await;
+    site.refuses(0, &[FORCE, "--election-timeout=5000"], "a majority of the cluster may run").await;
+}
+
+#[tokio::test]
+async fn a_force_asks_a_peer_again_that_has_seemed_to_be_down() {
+    let site = beside_newer_peer(Duration::ZERO, 3).await;
     site.refuses(0, &[FORCE, "--election-timeout=5000"], "a majority of the cluster may run").await;
 }
 
 #[tokio::test]
 async fn a_force_is_refused_beside_a_peer_without_a_common_protocol() {
-    let site = beside_newer_peer(Duration::ZERO).await;
+    let site = beside_newer_peer(Duration::ZERO, 0).await;
     site.refuses(0, &[FORCE], "a majority of the cluster may run").await;
     assert!(site.log(0).contains("upgrade this member"), "{}", site.log(0));
 }
