@@ -324,7 +324,7 @@ impl Handle {
             applied_index: status.applied_index,
             first_index: status.first_index,
             last_index: status.last_index,
-            last_term: status.last_term,
+            last_term: status.term_history.last_term(),
             snapshot_index: status.snapshot_index,
             revision: self.report(databases.view.revision()).unwrap_or_default(),
             learner,

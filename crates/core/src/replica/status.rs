@@ -18,8 +18,6 @@ pub struct Status {
     pub first_index: u64,
     /// Index of the last entry in the log.
     pub last_index: u64,
-    /// Term of the last entry in the log.
-    pub last_term: u64,
     /// Index of the newest snapshot.
     pub snapshot_index: u64,
     /// Number of commands that wait for their answer.
@@ -56,7 +54,6 @@ impl<E: Engine> Replica<E> {
             is_past_fence: self.applied.index >= self.fence,
             first_index: log.first(),
             last_index: log.last(),
-            last_term: raft.raft_log.last_term(),
             snapshot_index: self.snapshots.newest_index(),
             term_history: self.present_term_history(),
             hears_rival: self.hears_rival(),
