@@ -16,6 +16,7 @@ use nix::{
 };
 use rand::{RngExt as _, distr::Alphanumeric};
 use reqwest::Method;
+use rustix::fs::{CWD, RenameFlags, renameat_with};
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -71,6 +72,16 @@ impl Store {
         node.set("--cluster", format!("{id}={}", node.peer_url()));
         node.start().await;
         node
+    }
+
+    /// Replaces the directory by a file, so that every request fails, or brings it back. Takes one step,
+    /// because a missing directory is an empty store, in which the leader begins a new span.
+    fn swap_with_file(&self) {
+        let aside = self.0.path().join("aside");
+        if !aside.exists() {
+            fs::write(&aside, "no directory").expect("a file");
+        }
+        renameat_with(CWD, self.dir(), CWD, aside, RenameFlags::EXCHANGE).expect("an exchange");
     }
 
     /// Returns all objects whose path has this text, sorted.
@@ -243,9 +254,7 @@ async fn a_restored_cluster_and_its_original_keep_their_histories_apart() {
 async fn a_store_that_is_away_is_reported_and_catches_up() {
     let store = Store::new();
     let cluster = store.cluster(1, &[("--snapshot-count", "10")]).await;
-    let aside = store.0.path().join("aside");
-    fs::rename(store.dir(), &aside).expect("a move");
-    fs::write(store.dir(), "no directory").expect("a file in its place");
+    store.swap_with_file();
     for number in 0..100 {
         cluster.http(1).put("key", &number.to_string()).await;
     }
@@ -253,7 +262,7 @@ async fn a_store_that_is_away_is_reported_and_catches_up() {
     until_status(&cluster, "a problem", is_reported).await;
     let metrics = cluster.http(1).expect(200, Method::GET, "/-/metrics", "").await.text();
     assert!(metrics.contains("\nmetastore_backup_problems 1"), "{metrics}");
-    fs::remove_file(store.dir()).and_then(|()| fs::rename(aside, store.dir())).expect("a move");
+    store.swap_with_file();
     store.until_revision(101).await;
     assert_eq!(store.spans().len(), 1, "the log was not kept for the back-up");
     until_status(&cluster, "no problem", |it| it["problems"][0].is_null()).await;
@@ -392,9 +401,7 @@ async fn a_store_that_stays_away_costs_a_gap_and_not_the_disk() {
     let store = Store::new();
     let cluster = store.cluster(1, &[("--snapshot-count", "10")]).await;
     let member = cluster.http(1);
-    let aside = store.0.path().join("aside");
-    fs::rename(store.dir(), &aside).expect("a move");
-    fs::write(store.dir(), "no directory").expect("a file in its place");
+    store.swap_with_file();
     let last_archived = member.status("applied_index").await;
     let megabyte = large_value();
     let mut written = 0;
@@ -412,7 +419,7 @@ async fn a_store_that_stays_away_costs_a_gap_and_not_the_disk() {
 
     member.put("key", "after the gap").await;
     member.expect(204, Method::POST, "/-/compact", r#"{"at":"now"}"#).await;
-    fs::remove_file(store.dir()).and_then(|()| fs::rename(aside, store.dir())).expect("a move");
+    store.swap_with_file();
     let is_whole = |it: &Value| it["gaps"] == 1 && it["base_revision"] == written + 2;
     until_status(&cluster, "a new base", is_whole).await;
     assert_eq!(store.spans().len(), 2);
