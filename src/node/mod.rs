@@ -349,23 +349,33 @@ impl Parts {
         };
         let members = stored.map(|stored| stored.members);
         let listening = self.try_listen(&urls).await?;
-        let surveyor = Surveyor { parts: Arc::clone(&self) };
         let is_listening = listening.is_some();
         if let Some((sockets, url)) = listening {
-            self.serve_peers(sockets, &url, members.as_deref())?;
             // A member with data normally runs when its start returns.
-            if members.is_some() {
-                surveyor.survey_at_start().await?;
-            }
+            self.meet_peers(sockets, &url, members.as_deref()).await?;
         }
         let parts = Arc::clone(&self);
         self.spawn_start(async move {
             if !is_listening {
                 let (sockets, url) = parts.listen_when_named(&urls).await?;
-                parts.serve_peers(sockets, &url, members.as_deref())?;
+                parts.meet_peers(sockets, &url, members.as_deref()).await?;
             }
-            surveyor.keep_surveying().await
+            Surveyor { parts }.keep_surveying().await
         });
+        Ok(())
+    }
+
+    /// Starts the peer listener. A member with data then makes its first survey, and any force.
+    async fn meet_peers(
+        self: &Arc<Self>,
+        sockets: Sockets,
+        url: &str,
+        members: Option<&Members>,
+    ) -> Result<(), Fatal> {
+        self.serve_peers(sockets, url, members)?;
+        if members.is_some() {
+            Surveyor { parts: Arc::clone(self) }.survey_at_start().await?;
+        }
         Ok(())
     }
 

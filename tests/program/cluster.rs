@@ -9,6 +9,7 @@ mod diversion;
 pub mod doubt;
 mod durability;
 mod faults;
+pub mod forcing;
 mod founding;
 mod healing;
 mod identity;

@@ -2,19 +2,20 @@
 
 use std::{fs, net::TcpListener, time::Duration};
 
-use axum::Router;
 use metastore::{
     machine::command,
     proto::{Command, RemoveMember, RequestId, command::Op},
     raftlog::{LogWriter, Persist, Recovered},
     storage::rocks::{Budget, Kind, RocksEngine},
-    version::PROTOCOL,
 };
 use raft::eraftpb::{Entry, EntryType};
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use crate::etcd_command_line::{Running, files::installed, process::eventually, site::Site};
+use crate::{
+    cluster::forcing::serve_newer_peer,
+    etcd_command_line::{Running, files::installed, process::eventually, site::Site},
+};
 
 pub const FORCE: &str = "--force-new-cluster";
 pub const EXISTING: &str = "--initial-cluster-state=existing";
@@ -290,24 +291,11 @@ async fn a_force_spares_a_running_majority_and_a_mistaken_one_can_be_corrected()
     assert!(status_number(&site, 1, "term").await > status_number(&site, 0, "term").await);
 }
 
-/// Founds a cluster, and puts a peer without a common protocol in the place of member 1. That peer
-/// closes its first `lost_calls` connections.
+/// Founds a cluster, and runs [`serve_newer_peer`] in the place of member 1.
 async fn beside_newer_peer(answer_delay: Duration, lost_calls: usize) -> Site {
     let site = Site::new();
     drop(found(&site, [0, 1], "value").await);
-    let protocol = [("x-metastore-protocol", (PROTOCOL.newest() + 1).to_string())];
-    let newer_peer = Router::new().fallback(async move || {
-        tokio::time::sleep(answer_delay).await;
-        protocol
-    });
-    let listener = tokio::net::TcpListener::bind(site.peer_url(1).replace("http://", "")).await;
-    let listener = listener.expect("a free port");
-    tokio::spawn(async move {
-        for _ in 0..lost_calls {
-            drop(listener.accept().await?);
-        }
-        axum::serve(listener, newer_peer).await
-    });
+    serve_newer_peer(&site.peer_url(1), answer_delay, lost_calls).await;
     site
 }
 

@@ -1,0 +1,73 @@
+//! `--force-new-cluster`: choosing the member, and its wait for slow peers.
+
+use std::{fs, time::Duration};
+
+use axum::Router;
+use metastore::version::PROTOCOL;
+use tokio::net::TcpListener;
+
+use crate::cluster::{
+    addresses::with_hosts,
+    process::{Cluster, DEADLINE, eventually},
+};
+
+/// Serves a peer without a common protocol at a URL. It closes its first `lost_calls` connections.
+pub async fn serve_newer_peer(url: &str, answer_delay: Duration, lost_calls: usize) {
+    let protocol = [("x-metastore-protocol", (PROTOCOL.newest() + 1).to_string())];
+    let newer_peer = Router::new().fallback(async move || {
+        tokio::time::sleep(answer_delay).await;
+        protocol
+    });
+    let listener = TcpListener::bind(url.replace("http://", "")).await.expect("a free port");
+    tokio::spawn(async move {
+        for _ in 0..lost_calls {
+            drop(listener.accept().await?);
+        }
+        axum::serve(listener, newer_peer).await
+    });
+}
+
+#[tokio::test]
+async fn a_force_waits_for_a_slow_peer_also_if_its_own_host_name_resolves_late() {
+    let mut cluster = Cluster::start(2).await;
+    (1..=2).for_each(|id| cluster.node_mut(id).kill());
+    serve_newer_peer(&cluster.node(2).peer_url(), Duration::from_millis(2500), 0).await;
+    let dir = cluster.dir().to_owned();
+    let node = cluster.node_mut(1);
+    let Some(hosts) = with_hosts(node, &dir, "127.0.0.1 localhost\n") else { return };
+    node.set("--peer-host", "store-1");
+    node.set("--election-timeout", "5s");
+    node.set("--force-new-cluster", "true");
+    node.spawn();
+    node.wait_log("host name to resolve").await;
+    fs::write(hosts, "127.0.0.1 localhost store-1\n").expect("make the name known");
+    assert_eq!(node.wait_exit(DEADLINE).await, Some(1), "{}", node.log());
+    assert!(node.failure().contains("a majority of the cluster may run"), "{}", node.failure());
+}
+
+#[tokio::test]
+async fn last_term_shows_the_newer_data_of_two_members_in_the_same_term() {
+    let mut cluster = Cluster::start(5).await;
+    cluster.lead(1).await;
+    cluster.node_mut(1).kill();
+    let successor = cluster.leader().await;
+    cluster.http(successor).put("key", "missed by member 1").await;
+    (2..=5).for_each(|id| cluster.node_mut(id).kill());
+
+    // Two of five elect nobody, so member 1 learns the term and gets no entry.
+    let survivors = [1, successor];
+    survivors.into_iter().for_each(|id| cluster.node_mut(id).spawn());
+    let [deposed, newest] = eventually("a common term", async || {
+        let deposed = cluster.http(1).try_status().await?;
+        let newest = cluster.http(successor).try_status().await?;
+        let has_common_term = deposed["term"] == newest["term"] && newest["term"].as_u64()? > 0;
+        has_common_term.then_some([deposed, newest])
+    })
+    .await;
+    assert!(deposed["last_term"].as_u64() < newest["last_term"].as_u64(), "{deposed} {newest}");
+
+    survivors.into_iter().for_each(|id| cluster.node_mut(id).kill());
+    cluster.node_mut(successor).set("--force-new-cluster", "true");
+    cluster.node_mut(successor).start().await;
+    assert_eq!(cluster.http(successor).get("key").await.as_deref(), Some("missed by member 1"));
+}
