@@ -8,7 +8,8 @@ use std::{collections::BTreeSet, future::pending, sync::Arc};
 
 use parking_lot::Mutex;
 
-/// Receivers for which a reopening has counted. Clones share them.
+/// Receivers for which a reopening has counted. Clones share them. The id of a removed member may stay,
+/// which costs no more than its place among the removed ids of the state.
 // Needs a lock, because each transfer has a task. Held for one lookup.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Reopenings(Arc<Mutex<BTreeSet<u64>>>);

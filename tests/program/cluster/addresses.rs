@@ -8,6 +8,8 @@ use std::{
     time::Duration,
 };
 
+use metastore::transport::snapshot::PROGRESS_TIMEOUT;
+use metastore_harness::within;
 use reqwest::Method;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -16,6 +18,9 @@ use tokio::{
 };
 
 use crate::process::{Cluster, DEADLINE, Node, eventually, free_port, skipped};
+
+/// Text in the leader's log when it aborts a snapshot because raft's stream was reopened.
+const EARLY_ABORT: &str = "although raft's messages get through";
 
 fn connects(host: &str, port: u16) -> bool {
     let address = SocketAddr::new(host.parse().expect("an address"), port);
@@ -306,28 +311,45 @@ async fn leave_third_behind(cluster: &mut Cluster) {
     .await;
 }
 
-#[tokio::test]
-async fn a_stalled_snapshot_goes_on_at_the_url_at_which_its_receiver_is_reached_next() {
+/// Lets a snapshot for member 3 stall at so many URLs in turn, and then moves the member to a URL that
+/// works. Returns the leader's log once the snapshot is installed.
+async fn move_away_from_stalls(stalling_urls: usize) -> String {
+    const SNAPSHOT_REQUEST: &str = "POST /raft/snapshot ";
     let mut cluster = Cluster::new(3);
     (1..=3).for_each(|id| cluster.node_mut(id).set("--snapshot-count", "10"));
     let inside = free_port();
     cluster.node_mut(3).set("--peer-host", format!("127.0.0.1:{inside}"));
-    let mut stalls =
-        map_port(cluster.node(3).peer_port, inside, Some("POST /raft/snapshot ")).await;
-    let next_port = free_port();
-    map_port(next_port, inside, None).await;
+    let mut stalls = map_port(cluster.node(3).peer_port, inside, Some(SNAPSHOT_REQUEST)).await;
     cluster.start_all().await;
     cluster.lead(1).await;
     leave_third_behind(&mut cluster).await;
     cluster.node_mut(3).spawn();
-    timeout(DEADLINE, stalls.recv()).await.expect("a transfer");
 
-    let body = format!("{{\"peer_url\":\"http://127.0.0.1:{next_port}\"}}");
-    cluster.http(1).expect(204, Method::PUT, "/-/members/3", &body).await;
-    cluster.node(3).wait_log("installed the snapshot of").await;
-    let log = cluster.node(1).log();
-    assert!(log.contains("although raft's messages get through"), "{log}");
+    for urls_left in (0..stalling_urls).rev() {
+        timeout(DEADLINE, stalls.recv()).await.expect("a transfer");
+        let next_port = free_port();
+        stalls = map_port(next_port, inside, (urls_left > 0).then_some(SNAPSHOT_REQUEST)).await;
+        let body = format!("{{\"peer_url\":\"http://127.0.0.1:{next_port}\"}}");
+        cluster.http(1).expect(204, Method::PUT, "/-/members/3", &body).await;
+    }
+    // The sender notices a stall only at the end of a whole period without progress.
+    let is_installed =
+        async || cluster.node(3).log().contains("installed the snapshot of").then_some(());
+    within(2 * PROGRESS_TIMEOUT + DEADLINE, "a snapshot", is_installed).await.expect("in time");
+    cluster.node(1).log()
+}
+
+#[tokio::test]
+async fn a_stalled_snapshot_goes_on_at_the_url_at_which_its_receiver_is_reached_next() {
+    let log = move_away_from_stalls(1).await;
+    assert!(log.contains(EARLY_ABORT), "{log}");
     assert!(!log.contains("another snapshot is being received"), "{log}");
+}
+
+#[tokio::test]
+async fn a_snapshot_that_stalls_again_gets_the_whole_time() {
+    let log = move_away_from_stalls(2).await;
+    assert_eq!(log.matches(EARLY_ABORT).count(), 1, "{log}");
 }
 
 #[tokio::test]
