@@ -203,12 +203,14 @@ impl Parts {
         )
     }
 
-    /// Warns if members on other machines cannot reach the listener, although the URL suggests that
-    /// they can.
+    /// Warns if members on other machines cannot reach the listener, although its host name suggests
+    /// that they can.
     pub(in crate::node) fn warn_of_loopback(&self, sockets: &Sockets, url: &str) {
-        let host = split_url(url).0;
+        let addresses = &self.config.addresses;
+        let host = addresses.peer_host.as_deref().unwrap_or(split_url(url).0);
         let is_name = host != "localhost" && host.parse::<std::net::IpAddr>().is_err();
-        if is_name && sockets.is_loopback() {
+        // etcd's command line gives its listeners addresses of their own.
+        if is_name && addresses.listeners.is_empty() && sockets.is_loopback() {
             slog::warn!(
                 self.logger,
                 "{host} is a loopback address on this machine, so that no \

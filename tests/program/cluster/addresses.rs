@@ -471,6 +471,12 @@ async fn member_waits_until_its_own_host_name_resolves() {
         .await;
     fs::write(&hosts, "127.0.0.1 localhost store-1 clients-1\n").expect("make the name known");
     node.wait_ready().await;
+
+    // The name is not to blame for an address that the operator has chosen.
+    node.stop().await;
+    node.set("--peer-host", "127.0.0.1");
+    node.start().await;
+    assert!(!node.log().contains("is a loopback address"), "{}", node.log());
 }
 
 #[tokio::test]
