@@ -2,7 +2,7 @@
 
 use std::{
     path::{Path, PathBuf},
-    sync::{Arc, atomic::AtomicBool},
+    sync::{Arc, OnceLock, atomic::AtomicBool},
     time::{Duration, Instant as StdInstant},
 };
 
@@ -21,12 +21,12 @@ use super::{
 };
 use crate::{
     check::Report,
-    config::EtcdMember,
+    config::{Config, EtcdMember},
     error::{Fatal, Rejected},
     machine::{self, SharedAuth, View, command},
     metrics::{LeaderWait, NodeStatus, PeerStatus},
     proto::{
-        Caller, Command, Identity, Members, Outcome, Refused, RequestId, command::Op,
+        Caller, Command, Identity, LogPosition, Members, Outcome, Refused, RequestId, command::Op,
         forward_request, outcome::Result as Is,
     },
     replica::{self, Answer, Event, Role},
@@ -53,6 +53,8 @@ pub(super) struct NodeState {
     pub started: StdInstant,
     /// Last answer of [`Lifecycle::is_outsider`](crate::lifecycle::Lifecycle::is_outsider).
     pub is_outsider: AtomicBool,
+    /// End of the log on the disk, if this member had data at its start.
+    pub last_at_start: OnceLock<LogPosition>,
     /// Whether the node was started with a source to follow.
     pub follows: bool,
     /// Whether the node was started with a continuous back-up.
@@ -132,6 +134,35 @@ pub(super) struct Databases {
 }
 
 impl Handle {
+    /// Returns the handle of a node that is starting.
+    pub(super) fn new(
+        config: &Config,
+        scratch_dir: PathBuf,
+        client: PeerClient,
+        fatal: mpsc::UnboundedSender<Fatal>,
+    ) -> Self {
+        let state = NodeState {
+            id: config.id,
+            request_timeout: config.request_timeout,
+            election_timeout: config.election_timeout,
+            started: StdInstant::now(),
+            is_outsider: AtomicBool::new(true),
+            last_at_start: OnceLock::new(),
+            follows: config.follow.is_some(),
+            has_backup: config.backup.is_some(),
+            phase: watch::Sender::new(Phase::Forming("this node is starting".to_owned())),
+            users: watch::Sender::new(None),
+            closing: StreamShutdown::default(),
+            leader_lost: watch::Sender::new(Instant::now()),
+            fatal,
+            scratch_dir,
+            etcd_member: config.etcd_member.clone(),
+            client,
+            forwarder: Mutex::default(),
+        };
+        Self { shared: Arc::new(state) }
+    }
+
     /// Carries out a write or a membership change on the leader, and waits until it is applied. For
     /// a write, waits until this member has applied it; for a membership change, only until the
     /// leader has.
@@ -309,7 +340,12 @@ impl Handle {
         let phase = self.shared.phase.borrow().clone();
         let running = match phase {
             Phase::Running(running) => running,
-            Phase::Forming(why) => return NodeStatus { doubt: Some(why), ..forming },
+            Phase::Forming(why) => {
+                // An operator picks the member to force by these, so a 0 would hide its writes.
+                let last = self.shared.last_at_start.get().copied().unwrap_or_default();
+                let LogPosition { index: last_index, term: last_term } = last;
+                return NodeStatus { doubt: Some(why), last_index, last_term, ..forming };
+            }
             Phase::Stopping => return forming,
         };
         let status = running.status.borrow().clone();

@@ -70,9 +70,9 @@ mod watch;
 
 use std::{
     path::PathBuf,
-    sync::{Arc, OnceLock, atomic::AtomicBool},
+    sync::{Arc, OnceLock},
     thread::JoinHandle,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use parking_lot::Mutex;
@@ -117,9 +117,8 @@ pub use users::Enforcement;
 pub use watch::control::{MAX_WATCH_STREAMS, WatchControl, WatchNotices};
 
 use admission::AdmissionDesk;
-use closing::StreamShutdown;
 use data_dir::DataDir;
-use handle::{NodeState, Phase};
+use handle::Phase;
 use markers::Marker;
 use service::Service;
 use start::{disk::Disk, driver::Driver, peer_port::PeerPort, surveys::Surveyor};
@@ -206,28 +205,9 @@ impl Node {
             "data" => config.node_dir().display().to_string());
 
         let (fatal_sender, fatal) = mpsc::unbounded_channel();
-        let forming = Phase::Forming("this node is starting".to_owned());
         let connect_timeout = config.election_timeout.max(Duration::from_millis(500));
-        let handle = Handle {
-            shared: Arc::new(NodeState {
-                id: config.id,
-                request_timeout: config.request_timeout,
-                election_timeout: config.election_timeout,
-                started: Instant::now(),
-                is_outsider: AtomicBool::new(true),
-                follows: config.follow.is_some(),
-                has_backup: config.backup.is_some(),
-                phase: observed::Sender::new(forming),
-                users: observed::Sender::new(None),
-                closing: StreamShutdown::default(),
-                leader_lost: observed::Sender::new(tokio::time::Instant::now()),
-                fatal: fatal_sender,
-                scratch_dir: data_dir.snap(),
-                etcd_member: config.etcd_member.clone(),
-                client: PeerClient::with_connector(connect_timeout, connector.clone())?,
-                forwarder: Mutex::default(),
-            }),
-        };
+        let forwarding_client = PeerClient::with_connector(connect_timeout, connector.clone())?;
+        let handle = Handle::new(&config, data_dir.snap(), forwarding_client, fatal_sender);
         let disk = Disk {
             dir: dir.clone(),
             id: config.id,
@@ -334,7 +314,7 @@ impl Node {
 
 impl Parts {
     /// Listens for peers, and lets the lifecycle decide the rest. If the host name of this member
-    /// has no address yet, a task waits for it after this returns.
+    /// has no address yet, a task waits for it after this returns, unless a force is due.
     async fn begin(self: Arc<Self>) -> Result<(), Fatal> {
         if self.lifecycle.handle(lifecycle::Event::Started)?.contains(&lifecycle::Effect::Leave) {
             return Ok(());
@@ -348,34 +328,29 @@ impl Parts {
             }
         };
         let members = stored.map(|stored| stored.members);
-        let listening = self.try_listen(&urls).await?;
+        let listening = if self.lifecycle.ask(lifecycle::Lifecycle::needs_force) {
+            // Scripts take the flag off as soon as the member answers.
+            Some(self.listen_when_named(&urls).await?)
+        } else {
+            self.try_listen(&urls).await?
+        };
+        let surveyor = Surveyor { parts: Arc::clone(&self) };
         let is_listening = listening.is_some();
         if let Some((sockets, url)) = listening {
+            self.serve_peers(sockets, &url, members.as_deref())?;
             // A member with data normally runs when its start returns.
-            self.meet_peers(sockets, &url, members.as_deref()).await?;
+            if members.is_some() {
+                surveyor.survey_at_start().await?;
+            }
         }
         let parts = Arc::clone(&self);
         self.spawn_start(async move {
             if !is_listening {
                 let (sockets, url) = parts.listen_when_named(&urls).await?;
-                parts.meet_peers(sockets, &url, members.as_deref()).await?;
+                parts.serve_peers(sockets, &url, members.as_deref())?;
             }
-            Surveyor { parts }.keep_surveying().await
+            surveyor.keep_surveying().await
         });
-        Ok(())
-    }
-
-    /// Starts the peer listener. A member with data then makes its first survey, and any force.
-    async fn meet_peers(
-        self: &Arc<Self>,
-        sockets: Sockets,
-        url: &str,
-        members: Option<&Members>,
-    ) -> Result<(), Fatal> {
-        self.serve_peers(sockets, url, members)?;
-        if members.is_some() {
-            Surveyor { parts: Arc::clone(self) }.survey_at_start().await?;
-        }
         Ok(())
     }
 

@@ -68,7 +68,11 @@ impl Driver {
             applicant,
             seed: rand::random(),
         };
-        let lifecycle = Lifecycle::new(options, stored, disk.opened.as_ref().map(Opened::summary));
+        let replicated = disk.opened.as_ref().map(Opened::summary);
+        if let Some(replicated) = &replicated {
+            handle.shared.last_at_start.get_or_init(|| replicated.durable_state.last);
+        }
+        let lifecycle = Lifecycle::new(options, stored, replicated);
         if let Some(own) = own {
             lifecycle.check_owner(&own.name, &config.addresses.advertised_peer_urls)?;
         }

@@ -1,4 +1,4 @@
-//! `--force-new-cluster`: choosing the member, and its wait for slow peers.
+//! `--force-new-cluster`: choosing the member, and forcing it while host names do not resolve.
 
 use std::{fs, time::Duration};
 
@@ -8,7 +8,7 @@ use tokio::net::TcpListener;
 
 use crate::cluster::{
     addresses::with_hosts,
-    process::{Cluster, DEADLINE, eventually},
+    process::{Cluster, DEADLINE, Node, eventually},
 };
 
 /// Serves a peer without a common protocol at a URL. It closes its first `lost_calls` connections.
@@ -27,6 +27,11 @@ pub async fn serve_newer_peer(url: &str, answer_delay: Duration, lost_calls: usi
     });
 }
 
+async fn assert_force_is_refused(node: &mut Node) {
+    assert_eq!(node.wait_exit(DEADLINE).await, Some(1), "{}", node.log());
+    assert!(node.failure().contains("a majority of the cluster may run"), "{}", node.failure());
+}
+
 #[tokio::test]
 async fn a_force_waits_for_a_slow_peer_also_if_its_own_host_name_resolves_late() {
     let mut cluster = Cluster::start(2).await;
@@ -41,8 +46,29 @@ async fn a_force_waits_for_a_slow_peer_also_if_its_own_host_name_resolves_late()
     node.spawn();
     node.wait_log("host name to resolve").await;
     fs::write(hosts, "127.0.0.1 localhost store-1\n").expect("make the name known");
-    assert_eq!(node.wait_exit(DEADLINE).await, Some(1), "{}", node.log());
-    assert!(node.failure().contains("a majority of the cluster may run"), "{}", node.failure());
+    assert_force_is_refused(node).await;
+    // A script would have taken the flag off.
+    assert!(!node.log().contains("listening for clients"), "{}", node.log());
+}
+
+#[tokio::test]
+async fn a_member_that_waits_for_its_host_name_shows_the_end_of_its_log() {
+    let mut cluster = Cluster::start(1).await;
+    cluster.http(1).put("key", "value").await;
+    let dir = cluster.dir().to_owned();
+    let node = cluster.node_mut(1);
+    let last_term = node.http().status("last_term").await;
+    let last_index = node.http().status("last_index").await;
+    node.stop().await;
+    if with_hosts(node, &dir, "127.0.0.1 localhost\n").is_none() {
+        return;
+    }
+    node.set("--peer-host", "store-1");
+    node.spawn();
+    let waiting = eventually("a status", async || node.http().try_status().await).await;
+    assert_eq!(waiting["role"], "forming");
+    assert_eq!(waiting["last_term"], last_term);
+    assert!(waiting["last_index"].as_u64() >= Some(last_index), "{waiting}");
 }
 
 #[tokio::test]
