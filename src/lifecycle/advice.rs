@@ -394,6 +394,22 @@ pub(super) fn force_beside_hidden_member(url: &str, why: &str) -> Fatal {
     )
 }
 
+pub(super) fn force_beside_caller(url: &str, why: &str) -> Fatal {
+    Fatal::new(
+        format!(
+            "a majority of the cluster may run, and --force-new-cluster would lose its writes: the \
+             member with the URL {url} has called during this start, but cannot be called back ({why})"
+        ),
+        "correct the network or this machine's DNS, and start this member without that flag; to force \
+         it anyway, repeat this start once that member is stopped, wherever it runs, or cut off",
+    )
+}
+
+pub(super) fn stopped_peer(peer: &Member, why: &str) -> String {
+    let id = id_text(peer.id);
+    format!("the force counts member {id} as stopped: no answer from {} ({why})", peer.peer_url)
+}
+
 pub(super) fn awaiting_other_force(member: &Report) -> String {
     format!(
         "waiting for {}, which has --force-new-cluster too; each will make a cluster of its own",

@@ -9,8 +9,9 @@
 
 use std::collections::BTreeSet;
 
-use super::{Effect, Forks, Lifecycle, Mark, Report, Survey, advice, entries};
+use super::{Effect, Forks, Lifecycle, Mark, Presence, Report, Survey, advice, entries};
 use crate::{
+    error::Fatal,
     machine,
     proto::{Identity, Member, Members},
 };
@@ -53,7 +54,36 @@ impl Lifecycle {
         listed.chain(in_use).filter(|url| !own_urls.contains(url)).collect()
     }
 
-    /// Forces a cluster, unless the member's own side works, or may work behind a refused certificate.
+    /// Returns why the force must not go ahead, if a member of this side may run where it cannot be asked.
+    /// One such process is enough: it may have a quorum with members that were added since.
+    fn hidden_member(&self, own: &Report, survey: &Survey) -> Option<Fatal> {
+        let peer_urls = self.present_peer_urls(own, survey);
+        let mut silent = survey.unanswered().filter(|(url, _)| peer_urls.contains(*url));
+        silent.find_map(|(url, failure)| {
+            if failure.presence != Presence::Absent && !mutant!(ForceBesideHiddenMember) {
+                return Some(advice::force_beside_hidden_member(url, &failure.why));
+            }
+            // A firewall or a lookup may fail in one direction. A rival's call does not count, because
+            // a force must be able to correct a mistaken one.
+            let has_called = self.calling_allies.contains(url) && !mutant!(ForceBesideCaller);
+            let answers_elsewhere = survey.side_of(own).any(|peer| peer.has_own_url(url));
+            (has_called && !answers_elsewhere)
+                .then(|| advice::force_beside_caller(url, &failure.why))
+        })
+    }
+
+    /// Returns a warning for each peer that the force takes for stopped.
+    fn stopped_peers(&self, survey: &Survey) -> impl Iterator<Item = Effect> {
+        let has_answered =
+            |id| survey.running(self.cluster_id()).any(|peer| peer.hello.member_id == id);
+        let peers = self.members().iter().filter(|member| member.id != self.options.id);
+        peers.filter(move |peer| !has_answered(peer.id)).filter_map(|peer| {
+            let failure = survey.answer(&peer.peer_url)?.err()?;
+            Some(Effect::Warn(advice::stopped_peer(peer, &failure.why)))
+        })
+    }
+
+    /// Forces a cluster, unless the member's own side works, or may work where it cannot be asked.
     pub(super) fn force(&mut self, cluster_id: u64, survey: &Survey, effects: &mut Vec<Effect>) {
         let own = self.own_report();
         let id = self.options.id;
@@ -74,15 +104,13 @@ impl Lifecycle {
         if let Some(peer) = working.clone().find(is_own_side) {
             return effects.push(Effect::Refuse(advice::force_beside_quorum(peer)));
         }
-        // One hidden process is enough: it may have a quorum with members that were added since.
-        let peer_urls = self.present_peer_urls(&own, survey);
-        let mut hidden = survey.hidden().filter(|(url, _)| peer_urls.contains(*url));
-        if let Some((url, why)) = hidden.next().filter(|_| !mutant!(ForceBesideHiddenMember)) {
-            return effects.push(Effect::Refuse(advice::force_beside_hidden_member(url, why)));
+        if let Some(refusal) = self.hidden_member(&own, survey) {
+            return effects.push(Effect::Refuse(refusal));
         }
         if !self.take_turn(&own, survey, effects) {
             return;
         }
+        effects.extend(self.stopped_peers(survey));
 
         // A rival that works keeps the cluster id, so that reading a copy never stops a cluster in
         // use. Every JSON reader can represent 53 bits without rounding.

@@ -115,8 +115,8 @@ pub enum Event {
     AdmissionAnswered(Result<Admission, String>),
     /// [`Effect::ReadCopies`] has found these.
     CopiesRead(Vec<SetAsideCopy>),
-    /// A member with this cluster id has called from this URL.
-    Called(u64, String),
+    /// A member with this cluster id has called from this URL. Only a stream of raft has a lineage.
+    Called(u64, String, Option<Lineage>),
     /// This member has listened for so long that running members which miss it should have called.
     CallersAwaited,
     /// This peer has refused a stream, because it knows that this member has had this state.

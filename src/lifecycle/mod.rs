@@ -105,6 +105,8 @@ pub struct Lifecycle {
     misses: u32,
     /// URLs that the next survey includes: those of callers, and of rivals that a peer has named.
     callers: BTreeSet<String>,
+    /// Those of `callers` that are of this side, and want to run raft with this member.
+    calling_allies: BTreeSet<String>,
     /// Whether [`Event::CallersAwaited`] is still to come.
     awaits_callers: bool,
     /// Whether this member lets another one force first.
@@ -166,6 +168,7 @@ impl Lifecycle {
             surveys: 0,
             misses: 0,
             callers: BTreeSet::new(),
+            calling_allies: BTreeSet::new(),
             awaits_callers: true,
             defers_force: false,
             withdrawal: None,
@@ -207,7 +210,9 @@ impl Lifecycle {
             Event::BindAnswered(url, answer) => self.finish_joining(&url, answer, effects),
             Event::AdmissionAnswered(answer) => self.take_admission(answer, effects),
             Event::CopiesRead(copies) => self.copies = Some(copies),
-            Event::Called(cluster_id, url) => self.note_caller(cluster_id, url),
+            Event::Called(cluster_id, url, lineage) => {
+                self.note_caller(cluster_id, url, lineage.as_ref());
+            }
             Event::CallersAwaited => self.awaits_callers = false,
             // The peer may be a rival, whose memory does not count. The next survey shows that.
             Event::Outdated(peer, known) => _ = self.refusals.learn(peer, &known),
@@ -218,11 +223,14 @@ impl Lifecycle {
     }
 
     /// Adds a URL to the next survey.
-    fn note_caller(&mut self, cluster_id: u64, url: String) {
+    fn note_caller(&mut self, cluster_id: u64, url: String, lineage: Option<&Lineage>) {
+        let has_own_id = self.cluster_id() == Some(cluster_id);
         // Neither a member that heals nor a founder that waits can know which id its cluster has.
-        let is_of_interest =
-            self.cluster_id() == Some(cluster_id) || self.heals() || self.founders().is_some();
+        let is_of_interest = has_own_id || self.heals() || self.founders().is_some();
         if is_of_interest && self.callers.len() < MAX_CONTACTS {
+            if has_own_id && lineage.is_some_and(|theirs| self.lineage.fits(theirs)) {
+                self.calling_allies.insert(url.clone());
+            }
             self.callers.insert(url);
         }
     }
@@ -248,6 +256,7 @@ impl Lifecycle {
         // A caller may be the only way to the cluster of a member without data, or with stale ones.
         if !self.is_homeless() && !self.needs_force() {
             self.callers.clear();
+            self.calling_allies.clear();
         }
     }
 

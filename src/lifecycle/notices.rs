@@ -84,7 +84,7 @@ impl Lifecycle {
     /// may find that rival, and then knows more.
     pub(super) fn keep_notice(&mut self, sender: &Report, address: &str) {
         for url in &sender.hello.rival_urls {
-            self.note_caller(sender.hello.cluster_id, url.clone());
+            self.note_caller(sender.hello.cluster_id, url.clone(), None);
         }
         // One notice in a period is enough, and several senders would alternate in the log.
         if self.notice.as_ref().is_some_and(|notice| notice.is_recent) {

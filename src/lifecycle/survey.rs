@@ -157,6 +157,12 @@ impl Report {
         self.members().members.iter().flat_map(Member::peer_urls).any(|url| urls.contains(&url))
     }
 
+    /// Returns whether the member lists a URL for itself.
+    pub(super) fn has_own_url(&self, url: &str) -> bool {
+        let own = machine::member(self.members(), self.hello.member_id);
+        own.is_some_and(|own| own.peer_urls().iter().any(|own_url| own_url == url))
+    }
+
     pub(super) fn is_on_side_of(&self, other: &Self) -> bool {
         self.hello.cluster_id == other.hello.cluster_id && self.fits(other)
     }
@@ -219,12 +225,9 @@ impl Survey {
         self.answer(url)?.ok().filter(|report| report.hello.cluster_id != 0 && !report.is_etcd())
     }
 
-    /// Returns the URLs at which a process runs but gave no report, each with the reason.
-    pub(super) fn hidden(&self) -> impl Iterator<Item = (&String, &str)> {
-        self.answers.iter().filter_map(|(url, answer)| {
-            let failure = answer.as_ref().err()?;
-            (failure.presence != Presence::Absent).then_some((url, failure.why.as_str()))
-        })
+    /// Returns the URLs that gave no report, each with the reason.
+    pub(super) fn unanswered(&self) -> impl Iterator<Item = (&String, &Unanswered)> {
+        self.answers.iter().filter_map(|(url, answer)| Some((url, answer.as_ref().err()?)))
     }
 
     /// Returns the reports of the members of this cluster, or of any cluster.

@@ -51,8 +51,8 @@ impl PeerService for Service {
         hello
     }
 
-    fn called(&self, cluster_id: u64, url: String) {
-        self.lifecycle.notify(Event::Called(cluster_id, url));
+    fn called(&self, cluster_id: u64, url: String, lineage: Option<&str>) {
+        self.lifecycle.notify(Event::Called(cluster_id, url, lineage.and_then(Lineage::parse)));
     }
 
     fn notified(&self, rival: FoundingHello, address: String) {

@@ -138,6 +138,11 @@ pub(super) fn urls_seen_from(
     })
 }
 
+/// Returns the lineage that the sender of a stream presents.
+pub(super) fn lineage(headers: &HeaderMap) -> Option<&str> {
+    headers.get(LINEAGE)?.to_str().ok()
+}
+
 /// Returns the peer URL at which the sender has reached the receiver, if the headers say so.
 pub(super) fn to_url(headers: &HeaderMap) -> Option<String> {
     url(headers.get(TO_URL)?)

@@ -302,12 +302,12 @@ impl Server {
     /// admitted, but these are only hints.
     fn note_announcement(&self, headers: &HeaderMap, origin: Option<&Origin>) {
         if let Some((cluster_id, url)) = etcd_peer::caller(headers) {
-            return self.service.called(cluster_id, url);
+            return self.service.called(cluster_id, url, None);
         }
         let urls = Vec::from_iter(headers::urls_seen_from(headers, origin));
         let Some(first) = urls.first() else { return };
         let Ok(cluster_id) = headers::number(headers, CLUSTER) else { return };
-        self.service.called(cluster_id, first.clone());
+        self.service.called(cluster_id, first.clone(), headers::lineage(headers));
         if let Some(Joined { directory, .. }) = self.service.joined()
             && directory.identity().cluster_id == cluster_id
             && let Ok(from) = headers::number(headers, headers::FROM)
@@ -385,7 +385,7 @@ impl Server {
         }
         let verdict = directory.check(from, caller.incarnation);
         // First, because no verdict applies to a member of another founding.
-        if let Some(theirs) = headers.get(headers::LINEAGE).and_then(|value| value.to_str().ok())
+        if let Some(theirs) = headers::lineage(headers)
             && !self.service.admits_lineage(theirs, verdict == Verdict::Known, directory)
         {
             return forbidden("the two have different logs: keep the data of both".to_owned());

@@ -98,7 +98,7 @@ fn a_force_ends_no_hidden_majority_that_only_calls() {
         world.machines[2].flags.force = true;
         world.launch(2);
         let cluster_id = world.data_mut(3).identity.cluster_id;
-        world.deliver(2, Event::Called(cluster_id, url(3)));
+        world.deliver(2, Event::Called(cluster_id, url(3), None));
         world.settle();
         world.reunite();
         world.settle();

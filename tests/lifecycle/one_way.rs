@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use metastore::{
-    lifecycle::{Event, Report, Survey},
+    lifecycle::{Event, Presence, Report, Survey, Unanswered},
     proto::FoundingHello,
 };
 
@@ -71,6 +71,61 @@ fn the_rules_hold_on_walks_behind_firewalls() {
 #[test]
 fn with_healing_the_rules_hold_on_walks_behind_firewalls() {
     walk_all(&healing::SHAPES, |shape| with_firewalls(healing::healing(shape)));
+}
+
+#[test]
+fn the_rules_hold_on_walks_behind_firewalls_if_starts_await_callers() {
+    walk_all(&SHAPES, |shape| {
+        let mut world = with_firewalls(empty(shape));
+        world.caller_wait = 2;
+        world
+    });
+}
+
+#[test]
+fn a_force_ends_no_majority_that_calls_but_cannot_be_called() {
+    for shape in SHAPES {
+        let mut running = grown(empty(shape));
+        running.caller_wait = 2;
+        for stale in running.all() {
+            let mut world = running.clone();
+            apply(&mut world, Action::Stop, stale);
+            world.machines[stale].barred = world.all().collect();
+            let majority = serving(&world);
+            assert_eq!(majority.len(), world.machines.len() - 1);
+            apply(&mut world, Action::Force, stale);
+            assert_eq!(serving(&world), majority, "rule 2");
+
+            world.stop_all();
+            apply(&mut world, Action::Force, stale);
+            assert_eq!(serving(&world), [stale], "rule 4");
+        }
+    }
+}
+
+#[test]
+fn a_force_goes_ahead_beside_a_minority_that_answers_at_another_of_its_urls() {
+    let blocked_url = "http://1:2";
+    let mut world = grown(empty((3, 3, false)));
+    assert!(world.commit(0, |members| {
+        let member = members.members.iter_mut().find(|it| it.peer_url == url(1)).expect("a member");
+        member.more_peer_urls.push(blocked_url.to_owned());
+    }));
+    world.settle();
+    [0, 2].into_iter().for_each(|at| apply(&mut world, Action::Stop, at));
+    world.machines[0].flags.force = true;
+    world.launch(0);
+    let cluster_id = world.data_mut(1).identity.cluster_id;
+    let lineage = world.lifecycle(1).lineage().clone();
+    world.deliver(0, Event::Called(cluster_id, blocked_url.to_owned(), Some(lineage)));
+    world.deliver(0, Event::CallersAwaited);
+
+    let mut survey = Survey::default();
+    let failure = Unanswered { why: "no report".to_owned(), presence: Presence::Absent };
+    survey.add(blocked_url.to_owned(), Err(failure));
+    (0..3).for_each(|at| world.ask(0, url(at), &mut survey));
+    world.deliver(0, Event::Surveyed(survey));
+    assert!(world.serves(0), "rule 4");
 }
 
 #[test]

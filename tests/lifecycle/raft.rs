@@ -19,7 +19,9 @@ impl World {
             return false;
         }
         let sender = self.data(from).expect("a member").clone();
-        self.deliver(to, Event::Called(sender.identity.cluster_id, url(from)));
+        let lineage = self.lifecycle(from).lineage().clone();
+        let call = Event::Called(sender.identity.cluster_id, url(from), Some(lineage.clone()));
+        self.deliver(to, call);
         let Some(receiver) = self.data(to).filter(|_| self.takes_part(to)) else { return false };
         if (receiver.identity.cluster_id, receiver.identity.member_id)
             != (sender.identity.cluster_id, id)
@@ -33,7 +35,6 @@ impl World {
         let is_member = !members.removed_ids.contains(&sender_id)
             && [0, sender.identity.incarnation].contains(&bound);
         let known = receiver.peer_states.of(sender_id).copied();
-        let lineage = self.lifecycle(from).lineage().clone();
         let stored = self.machines[to].disk.stored.lineage.clone();
         let admitted = self.decide(to, |it, effects| it.admit(&lineage, is_member, effects));
         let is_open = admitted == Some(true) && is_member;

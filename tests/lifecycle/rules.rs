@@ -159,9 +159,14 @@ impl World {
 
     /// Returns whether two members could run raft together.
     pub fn are_allies(one: &Data, other: &Data) -> bool {
+        Self::share_lineage(one, other)
+            && (one.is_prefix_of(&other.log) || other.is_prefix_of(&one.log))
+    }
+
+    /// Returns whether two members have one founding and one force. Older copies may still have split them.
+    fn share_lineage(one: &Data, other: &Data) -> bool {
         let agrees = |(id, incarnation)| other.met.get(id).is_none_or(|it| it == incarnation);
         one.identity.cluster_id == other.identity.cluster_id
-            && (one.is_prefix_of(&other.log) || other.is_prefix_of(&one.log))
             && one.origin() == other.origin()
             && one.met.iter().all(agrees)
     }
@@ -244,8 +249,8 @@ impl World {
         }
     }
 
-    /// Stops the side of the copy `own` and the processes that it cannot ask, or everyone if it is
-    /// alone, and forces it.
+    /// Stops the side of the copy `own` and the processes that it cannot tell from that, or everyone if it
+    /// is alone, and forces it.
     fn force_without_allies(&mut self, at: usize, own: &Data) {
         for other in self.all() {
             // A founder that has agreed to this cluster founds it as soon as the copy answers.
@@ -254,7 +259,12 @@ impl World {
                 Some(data) => Self::are_allies(own, data),
                 None => agreed.map(machine::cluster_id) == Some(own.identity.cluster_id),
             };
-            if is_ally || self.distrusts(at, other) || own.members().members.len() == 1 {
+            // A call shows the lineage, but only an answer shows that older copies have split the logs.
+            let calls_like_ally = self.can_call(other, at)
+                && !self.can_call(at, other)
+                && self.data(other).is_some_and(|data| Self::share_lineage(own, data));
+            let is_hidden = self.distrusts(at, other) || calls_like_ally;
+            if is_ally || is_hidden || own.members().members.len() == 1 {
                 self.machines[other].process = None;
             }
         }

@@ -235,11 +235,17 @@ impl World {
 
     /// Returns whether a process on one machine reaches a process on the other.
     pub fn reaches(&self, from: usize, to: usize) -> bool {
+        let runs = |at: usize| self.machines[at].process.is_some();
+        self.can_call(from, to) && runs(from) && runs(to)
+    }
+
+    /// Returns whether the network lets one machine call the other.
+    pub fn can_call(&self, from: usize, to: usize) -> bool {
         let from = &self.machines[from];
         let is_barred = from.barred.contains(&to);
         let to = &self.machines[to];
         let is_open = from.is_cut_off == to.is_cut_off && (from.is_firewalled || !to.is_firewalled);
-        is_open && !is_barred && from.process.is_some() && to.process.is_some()
+        is_open && !is_barred
     }
 
     /// Returns whether only a certificate keeps one machine from a process on the other.
@@ -307,7 +313,12 @@ impl World {
         let process = self.machines[at].process.as_ref();
         if process.is_some_and(|it| it.lifecycle.needs_force()) && self.caller_wait > 0 {
             self.survey(at);
-            self.all().filter(|peer| *peer != at).for_each(|peer| self.survey(peer));
+            for peer in self.all().filter(|peer| *peer != at) {
+                self.survey(peer);
+                if let Some(id) = self.listed_by(peer, at) {
+                    self.open_stream(peer, at, id);
+                }
+            }
             (1..self.caller_wait).for_each(|_| self.survey(at));
         }
         self.survey(at);
@@ -322,7 +333,7 @@ impl World {
         // An etcd keeps calling the members that it misses, but may be too late for a first survey.
         for peer in self.all() {
             if self.reaches_etcd(at, peer) && self.process_mut(at).surveys > 0 {
-                self.deliver(at, Event::Called(self.imported.cluster_id, url(peer)));
+                self.deliver(at, Event::Called(self.imported.cluster_id, url(peer), None));
             }
         }
         self.process_mut(at).surveys += 1;
@@ -353,7 +364,7 @@ impl World {
             answer = Ok(Report::of_etcd(&peer_url, self.imported.clone()));
         } else if self.reaches(at, peer) {
             if let Some(cluster_id) = caller {
-                self.deliver(peer, Event::Called(cluster_id, url(at)));
+                self.deliver(peer, Event::Called(cluster_id, url(at), None));
             }
             if self.listed_by(peer, at).is_some() {
                 self.process_mut(at).last_listing = self.data(peer).map(Data::members);

@@ -168,7 +168,7 @@ impl Check {
             Self::OlderCopies => "lifecycle::older_copies::",
             Self::BesideEtcd => "lifecycle::beside_etcd::the_rules_hold_for_every_mix_with",
             Self::ChangedFlags => "lifecycle::changed_flags::",
-            Self::OneWay => "lifecycle::one_way::a_forced_side_",
+            Self::OneWay => "lifecycle::one_way::a_force",
             Self::OverlappingForces => "lifecycle::overlapping_forces::one_force_keeps",
             Self::Certificates => "lifecycle::certificates::a_force_",
             Self::RestoredAgain => "lifecycle::restored_again::",
@@ -288,9 +288,10 @@ impl Check {
             Mutant::IgnoreOtherHistory | Mutant::DeleteOnlyCopy => Self::OlderCopies,
             Mutant::IgnoreEtcd => Self::BesideEtcd,
             Mutant::FoundBesideOtherId => Self::ChangedFlags,
-            Mutant::NotifyWithoutQuorum | Mutant::NameNoRival | Mutant::IgnoreReportedRival => {
-                Self::OneWay
-            }
+            Mutant::NotifyWithoutQuorum
+            | Mutant::NameNoRival
+            | Mutant::IgnoreReportedRival
+            | Mutant::ForceBesideCaller => Self::OneWay,
             Mutant::OvertakeLowerClaim => Self::OverlappingForces,
             Mutant::ForceBesideHiddenMember => Self::Certificates,
             Mutant::CountLateFounder | Mutant::FoundBeforeCallers => Self::RestoredAgain,

@@ -148,6 +148,8 @@ mutants! {
     RefuseForceBesideRival,
     /// A force takes the peers that a certificate hides for stopped ones.
     ForceBesideHiddenMember,
+    /// A force takes the peers that call it, but cannot be called back, for stopped ones.
+    ForceBesideCaller,
     /// A force that was interrupted after it stored its members is taken for a flag left on.
     AbandonForce,
     /// A force goes ahead before an overlapping one of lower rank has deferred to it.

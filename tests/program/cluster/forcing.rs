@@ -52,6 +52,45 @@ async fn a_force_waits_for_a_slow_peer_also_if_its_own_host_name_resolves_late()
 }
 
 #[tokio::test]
+async fn a_force_is_refused_beside_callers_whose_names_do_not_resolve() {
+    let mut cluster = Cluster::new(3);
+    let dir = cluster.dir().to_owned();
+    let url = |id| format!("http://store-{id}:{}", cluster.node(id).peer_port);
+    let list = [1, 2, 3].map(url).join(",");
+    let mut hosts = Vec::new();
+    for id in 1..=3 {
+        let node = cluster.node_mut(id);
+        node.set("--cluster", list.clone());
+        let Some(file) = with_hosts(node, &dir, "127.0.0.1 store-1 store-2 store-3\n") else {
+            return;
+        };
+        hosts.push(file);
+    }
+    cluster.start_all().await;
+    cluster.node_mut(1).stop().await;
+    cluster.http(2).put("key", "missed by member 1").await;
+
+    fs::write(&hosts[0], "127.0.0.1 store-1\n").expect("take the names of the peers away");
+    let node = cluster.node_mut(1);
+    node.set("--force-new-cluster", "true");
+    // Gives peers on a busy machine enough time to call.
+    node.set("--election-timeout", "5s");
+    node.spawn();
+    assert_force_is_refused(node).await;
+    assert!(node.failure().contains("cannot be called back"), "{}", node.failure());
+    cluster.http(2).put("key", "the majority goes on").await;
+
+    (2..=3).for_each(|id| cluster.node_mut(id).kill());
+    let node = cluster.node_mut(1);
+    node.unset("--election-timeout");
+    node.start().await;
+    let log = node.log();
+    let names_peer =
+        |line: &str| line.contains("member 3 as stopped") && line.contains("http://store-3:");
+    assert!(log.lines().any(names_peer), "{log}");
+}
+
+#[tokio::test]
 async fn a_member_that_waits_for_its_host_name_shows_the_end_of_its_log() {
     let mut cluster = Cluster::start(1).await;
     cluster.http(1).put("key", "value").await;
