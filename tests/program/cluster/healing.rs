@@ -80,7 +80,12 @@ async fn a_wiped_member_comes_back_in_the_same_process_and_keeps_its_new_id() {
 #[tokio::test]
 async fn a_wiped_founder_heals_once_it_lists_an_added_member_in_its_directory() {
     let mut cluster = start(3, &[]).await;
-    cluster.join(4, 1).await;
+    // The added member may become the leader, and then has to admit the founder.
+    let added = cluster.prepare_joiner(4);
+    added.set(HEAL.0, HEAL.1);
+    let added_url = added.peer_url();
+    cluster.http(1).add_member(4, &added_url, false).await;
+    cluster.node_mut(4).start().await;
     wipe_and_spawn(&mut cluster, 3);
     assert_eq!(cluster.node_mut(3).wait_exit(STOP_LIMIT).await, Some(1));
     let refusal = cluster.node(3).failure();
