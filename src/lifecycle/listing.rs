@@ -101,11 +101,11 @@ fn is_current(report: &Report, survey: &Survey) -> bool {
 
 /// Returns the members in a report. Adds `url` to those of its sender, because it may not listen at the
 /// listed ones yet.
-fn with_answering_url(report: &Report, url: &String) -> Members {
+fn with_answering_url(report: &Report, url: &str) -> Members {
     let mut members = report.members().clone();
     let sender = members.members.iter_mut().find(|member| member.id == report.hello.member_id);
-    if let Some(sender) = sender.filter(|sender| !sender.peer_urls().contains(url)) {
-        sender.more_peer_urls.push(url.clone());
+    if let Some(sender) = sender.filter(|sender| !sender.has_peer_url(url)) {
+        sender.more_peer_urls.push(url.to_owned());
     }
     members
 }

@@ -42,7 +42,7 @@ impl Report {
 
     /// Makes a report for the real etcd at `url` that lists these members.
     pub fn of_etcd(url: &str, members: Members) -> Self {
-        let own = members.members.iter().find(|it| it.peer_urls().iter().any(|own| own == url));
+        let own = members.members.iter().find(|member| member.has_peer_url(url));
         let hello = FoundingHello {
             member_id: own.map_or(0, |own| own.id),
             cluster_id: members.cluster_id,
@@ -160,7 +160,7 @@ impl Report {
     /// Returns whether the member lists a URL for itself.
     pub(super) fn has_own_url(&self, url: &str) -> bool {
         let own = machine::member(self.members(), self.hello.member_id);
-        own.is_some_and(|own| own.peer_urls().iter().any(|own_url| own_url == url))
+        own.is_some_and(|own| own.has_peer_url(url))
     }
 
     pub(super) fn is_on_side_of(&self, other: &Self) -> bool {

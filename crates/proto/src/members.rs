@@ -28,6 +28,11 @@ impl Member {
         join_urls(&self.peer_url, &self.more_peer_urls)
     }
 
+    /// Returns whether a URL is one of this member's peer URLs.
+    pub fn has_peer_url(&self, url: &str) -> bool {
+        self.peer_urls().iter().any(|listed| listed == url)
+    }
+
     /// Returns all URLs at which clients reach this member; none before its first start.
     pub fn client_urls(&self) -> Vec<String> {
         join_urls(&self.client_url, &self.more_client_urls)

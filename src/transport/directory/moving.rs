@@ -31,7 +31,8 @@ impl Directory {
         let listed = sources.member(id).map(Member::peer_urls).unwrap_or_default();
         // A member that was stopped before the change knows of it only from a peer that is ahead.
         let mut entries = sources.member(id).into_iter().chain(sources.unconfirmed.get(&id));
-        let is_moving = called_at.as_ref().is_some_and(|url| entries.any(|it| !has_url(it, url)));
+        let is_moving =
+            called_at.as_ref().is_some_and(|url| entries.any(|it| !it.has_peer_url(url)));
         // Flags and listeners count only for a move that the list has begun. Otherwise a copy of
         // this member's disk, started elsewhere to be read, would take its place.
         let own = sources.addresses.get(&id).filter(|_| is_moving);
@@ -75,7 +76,7 @@ impl Directory {
         let calls_at = |peer: &Member| sources.addresses.get(&peer.id)?.calls_at.as_ref();
         let is_behind = |peer: &&Member| calls_at(peer).is_none_or(|url| *url == former.url);
         let behind = Vec::from_iter(peers.iter().filter(is_behind));
-        let is_given_away = peers.iter().any(|peer| has_url(peer, &former.url));
+        let is_given_away = peers.iter().any(|peer| peer.has_peer_url(&former.url));
         let may_wait_there = |peer| !former.shares_machine || calls_at(peer).is_some();
         let is_needed = behind
             .iter()
@@ -99,8 +100,4 @@ impl Sources {
         let mut calls = self.addresses.values().filter_map(|address| address.calls_at.as_ref());
         calls.find(|url| Some(*url) == former).or(self.last_call.as_ref()).cloned()
     }
-}
-
-fn has_url(member: &Member, url: &str) -> bool {
-    member.peer_urls().iter().any(|listed| listed == url)
 }
