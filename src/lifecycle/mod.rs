@@ -81,7 +81,7 @@ use known_peers::KnownPeers;
 use notices::RivalNotice;
 use standing::Rivalry;
 
-/// Maximum number of contacts, and of callers. Anybody at the peer port can add one.
+/// Maximum number of contacts, of calling allies, and of other callers. Anybody at the peer port can add one.
 const MAX_CONTACTS: usize = 32;
 
 /// Decides whether and when a member takes part in a cluster.
@@ -105,7 +105,8 @@ pub struct Lifecycle {
     misses: u32,
     /// URLs that the next survey includes: those of callers, and of rivals that a peer has named.
     callers: BTreeSet<String>,
-    /// Those of `callers` that are of this side, and want to run raft with this member.
+    /// Those of `callers` that are of this side, and want to run raft with this member while it awaits
+    /// its force.
     calling_allies: BTreeSet<String>,
     /// Whether [`Event::CallersAwaited`] is still to come.
     awaits_callers: bool,
@@ -227,10 +228,12 @@ impl Lifecycle {
         let has_own_id = self.cluster_id() == Some(cluster_id);
         // Neither a member that heals nor a founder that waits can know which id its cluster has.
         let is_of_interest = has_own_id || self.heals() || self.founders().is_some();
-        if is_of_interest && self.callers.len() < MAX_CONTACTS {
-            if has_own_id && lineage.is_some_and(|theirs| self.lineage.fits(theirs)) {
-                self.calling_allies.insert(url.clone());
-            }
+        let is_ally = has_own_id && lineage.is_some_and(|theirs| self.lineage.fits(theirs));
+        // Allies have their own limit, so that other callers cannot hide a majority from a force.
+        if is_ally && self.needs_force() && self.calling_allies.len() < MAX_CONTACTS {
+            self.calling_allies.insert(url.clone());
+            self.callers.insert(url);
+        } else if is_of_interest && self.callers.len() < MAX_CONTACTS {
             self.callers.insert(url);
         }
     }

@@ -104,6 +104,38 @@ fn a_force_ends_no_majority_that_calls_but_cannot_be_called() {
 }
 
 #[test]
+fn other_callers_hide_no_calling_majority_from_a_force() {
+    let mut world = grown(empty((3, 3, false)));
+    world.caller_wait = 2;
+    apply(&mut world, Action::Stop, 0);
+    world.machines[0].barred = world.all().collect();
+    world.machines[0].flags.force = true;
+    world.launch(0);
+    let cluster_id = world.data_mut(1).identity.cluster_id;
+    for port in 100..200 {
+        world.deliver(0, Event::Called(cluster_id, format!("http://1:{port}"), None));
+    }
+    world.settle();
+    assert_eq!(serving(&world), [1, 2], "rule 2");
+}
+
+#[test]
+fn a_force_notes_a_bounded_number_of_calling_allies() {
+    let mut world = grown(empty((3, 3, false)));
+    world.stop_all();
+    world.machines[0].flags.force = true;
+    world.launch(0);
+    let known = world.lifecycle(0).to_ask(&Survey::default());
+    let cluster_id = world.data_mut(0).identity.cluster_id;
+    let lineage = world.lifecycle(0).lineage().clone();
+    for port in 100..200 {
+        let call = Event::Called(cluster_id, format!("http://1:{port}"), Some(lineage.clone()));
+        world.deliver(0, call);
+    }
+    assert_eq!((&world.lifecycle(0).to_ask(&Survey::default()) - &known).len(), 32);
+}
+
+#[test]
 fn a_force_goes_ahead_beside_a_minority_that_answers_at_another_of_its_urls() {
     let blocked_url = "http://1:2";
     let mut world = grown(empty((3, 3, false)));
