@@ -48,7 +48,7 @@ impl Absence {
                 "check the ends, names and authorities of the peer certificates",
             ),
             _ if says(&["connection refused"]) => (
-                "its machine answers, but its process does not run, or listens at another URL",
+                "its machine answers, but its process does not run, is starting, or listens at another URL",
                 "read the end of its log, and start it, or run `metastore member update` if it has moved; if its data are gone, run `metastore member replace`",
             ),
             _ if says(&["dns", "lookup"]) => (
