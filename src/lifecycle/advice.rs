@@ -388,9 +388,9 @@ pub(super) fn force_beside_hidden_member(url: &str, why: &str) -> Fatal {
             "a majority of the cluster may run, and --force-new-cluster would lose its writes: a \
              process at {url} cannot be asked ({why})"
         ),
-        "correct the peer certificates, the URL's scheme or the version, and start this member without \
-         that flag; to force it anyway, stop the members or proxies at its peers' URLs first, or cut it \
-         off from them",
+        "correct the peer certificates, DNS, the URL's scheme or the version, and start this member \
+         without that flag; to force it anyway, stop the members or proxies at its peers' URLs first, or \
+         cut it off from them",
     )
 }
 

@@ -1,6 +1,6 @@
 //! Does the TLS handshake for the connections of a listener.
 
-use std::{io, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
+use std::{collections::HashSet, io, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
 use metastore_x509::{Certificate, Chain, Usage};
 use slog::{Logger, debug, info, warn};
@@ -228,6 +228,11 @@ impl Acceptor {
             .send_if_modified(|present| std::mem::replace(present, is_accepted) != is_accepted);
     }
 
+    /// Returns the claims of callers that have a valid certificate, but no proof of their address.
+    pub(crate) fn unproven_claims(&self) -> HashSet<Claim> {
+        self.0.tls.as_ref().map(|tls| tls.address_proofs.unproven()).unwrap_or_default()
+    }
+
     /// Does the handshake, if the client begins one. Returns `None` if the connection was refused,
     /// after logging the reason.
     pub(crate) async fn accept(&self, client: Connected) -> Option<Accepted> {
@@ -278,8 +283,12 @@ impl Acceptor {
         if let Some((leaf, intermediates)) = presented.split_first() {
             let chain = Chain::parse(leaf, intermediates)
                 .map_err(|refusal| Rejection::new(refusal.to_string()))?;
-            let checked = tls.check(&chain.leaf, from).await.map(|proof| address_proof = proof);
-            if let Err(error) = checked.and_then(|()| credentials.check_revoked(&chain)) {
+            let checked = async {
+                // First, so that a revoked certificate leaves no unproven claim.
+                credentials.check_revoked(&chain)?;
+                tls.check(&chain.leaf, from).await
+            };
+            if let Err(error) = checked.await.map(|proof| address_proof = proof) {
                 // The client may be gone already.
                 let _unheard = stream.shutdown().await;
                 let socket = Some(stream.into_inner().0);

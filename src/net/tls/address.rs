@@ -5,9 +5,12 @@
 //! for the same names and address, so also for a renewed certificate. Each handshake still verifies
 //! the certificate itself. Unlike etcd's members, these open new connections for each leader, and
 //! would otherwise need DNS for a failover.
+//!
+//! A peer that fails the comparison can say nothing, but its certificate still shows that it runs. So
+//! its claim is kept for `--force-new-cluster`, which must not take that peer for stopped.
 
 use std::{
-    collections::HashMap,
+    collections::{HashMap, HashSet},
     future::ready,
     net::IpAddr,
     sync::{Arc, Weak},
@@ -23,9 +26,12 @@ use crate::net::resolver::Lookups;
 /// Number of a certificate's names that are looked up at once, so that one that hangs delays no other.
 const MAX_LOOKUPS: usize = 16;
 
+/// Maximum number of unproven claims that are kept.
+const MAX_UNPROVEN: usize = 32;
+
 /// All inputs of the comparison.
-#[derive(PartialEq, Eq, Hash)]
-pub(super) struct Claim {
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(crate) struct Claim {
     /// Addresses in the certificate.
     pub addresses: Vec<IpAddr>,
     /// Host names in the certificate.
@@ -34,14 +40,25 @@ pub(super) struct Claim {
     pub from: IpAddr,
 }
 
+impl Claim {
+    /// Returns whether the certificate names a host, given by its name or its address.
+    pub(crate) fn names_host(&self, host: &str) -> bool {
+        match host.parse::<IpAddr>() {
+            Ok(address) => self.addresses.contains(&address),
+            Err(_) => self.dns_names.iter().any(|it| matches(it, &host.to_ascii_lowercase())),
+        }
+    }
+}
+
 /// Proof that a claim has passed the comparison. Each connection with that claim holds it.
 pub(crate) struct AddressProof;
 
-/// Proofs that open connections hold.
+/// Proofs that open connections hold, and the claims that lack one.
 #[derive(Default)]
 pub(super) struct AddressProofs {
-    // Needs a lock, because every connection has a task. Never held during a lookup.
+    // Both need a lock, because every connection has a task. Never held during a lookup.
     held: Mutex<HashMap<Claim, Weak<AddressProof>>>,
+    unproven: Mutex<HashSet<Claim>>,
     lookups: Lookups,
 }
 
@@ -51,7 +68,10 @@ impl AddressProofs {
         if let Some(proof) = self.held.lock().get(&claim).and_then(Weak::upgrade) {
             return Ok(proof);
         }
+        // Noted first, because a lookup may hang for longer than a force waits.
+        self.note_unproven(&claim);
         check(&self.lookups, &claim.addresses, &claim.dns_names, claim.from).await?;
+        self.unproven.lock().remove(&claim);
         let mut proofs = self.held.lock();
         proofs.retain(|_, proof| proof.strong_count() > 0);
         // Another connection may have been checked meanwhile, and may last longer.
@@ -59,6 +79,18 @@ impl AddressProofs {
         let proof = shared.upgrade().unwrap_or_else(|| Arc::new(AddressProof));
         *shared = Arc::downgrade(&proof);
         Ok(proof)
+    }
+
+    /// Returns the claims whose last comparison has failed, or has not ended.
+    pub(super) fn unproven(&self) -> HashSet<Claim> {
+        self.unproven.lock().clone()
+    }
+
+    fn note_unproven(&self, claim: &Claim) {
+        let mut unproven = self.unproven.lock();
+        if unproven.len() < MAX_UNPROVEN {
+            unproven.insert(claim.clone());
+        }
     }
 }
 
@@ -136,6 +168,39 @@ mod tests {
         drop(proof);
         proofs.prove(claim(elsewhere, elsewhere)).await.unwrap();
         assert!(!proofs.held.lock().contains_key(&claim(here, here)));
+    }
+
+    #[tokio::test]
+    async fn a_bounded_number_of_failed_claims_is_kept() {
+        let named = IpAddr::from([10, 0, 0, 0]);
+        let claim = |last_byte| Claim {
+            addresses: vec![named],
+            dns_names: Vec::new(),
+            from: IpAddr::from([10, 0, 0, last_byte]),
+        };
+        let proofs = AddressProofs::default();
+        proofs.prove(claim(0)).await.unwrap();
+        assert!(proofs.prove(claim(1)).await.is_err());
+        assert_eq!(proofs.unproven(), HashSet::from([claim(1)]));
+        for last_byte in 2..100 {
+            assert!(proofs.prove(claim(last_byte)).await.is_err());
+        }
+        assert_eq!(proofs.unproven().len(), MAX_UNPROVEN);
+    }
+
+    #[test]
+    fn a_claim_names_the_hosts_of_its_certificate() {
+        let claim = Claim {
+            addresses: vec!["::1".parse().unwrap()],
+            dns_names: vec!["store-1".to_owned(), "*.example.com".to_owned()],
+            from: IpAddr::from([10, 0, 0, 1]),
+        };
+        for host in ["::1", "Store-1", "store-2.example.com"] {
+            assert!(claim.names_host(host), "{host}");
+        }
+        for host in ["10.0.0.1", "store-2", "example.com"] {
+            assert!(!claim.names_host(host), "{host}");
+        }
     }
 
     #[test]

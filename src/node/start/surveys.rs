@@ -1,7 +1,7 @@
 //! Task that surveys the other members for the [`Lifecycle`], and carries out its calls to them.
 
 use std::{
-    collections::{BTreeSet, VecDeque},
+    collections::{BTreeSet, HashSet, VecDeque},
     slice,
     sync::Arc,
     time::Duration,
@@ -11,9 +11,10 @@ use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
-    config::is_https,
+    config::{is_https, split_url},
     error::Fatal,
     lifecycle::{Effect, Event, Lifecycle, Presence, Report, Survey, Unanswered},
+    net::tls::Claim,
     node::{Parts, handle::Running, replacement},
     proto::{FoundingHello, FoundingRecord, JoinRequest},
     transport::CallError,
@@ -26,7 +27,7 @@ const FORMING_PAUSE: Duration = Duration::from_millis(100);
 /// member that missed a peer at its start asks again before it votes.
 const RUNNING_PAUSE: Duration = Duration::from_millis(500);
 
-/// Time for which a founder or a force awaits callers. A member that misses a peer tries
+/// Minimum time for which a founder or a force awaits callers. A member that misses a peer tries
 /// to open a stream to it at least once a second.
 const CALLER_WAIT: Duration = Duration::from_millis(1500);
 
@@ -52,24 +53,28 @@ impl Surveyor {
     /// Makes the first survey of a member with data. A force is complete when this returns, because
     /// scripts take its flag off as soon as the member answers.
     pub async fn survey_at_start(&self) -> Result<(), Fatal> {
-        let Parts { lifecycle, logger, config, .. } = &*self.parts;
+        let Parts { lifecycle, logger, config, acceptor, .. } = &*self.parts;
         if !lifecycle.ask(Lifecycle::needs_force) {
             return self.survey(FIRST_TIMEOUT).await;
         }
         // A late peer counts as stopped, and a first answer with TLS takes three round trips. The
         // election timeout tells how slow the operator expects those to be.
         let time_limit = (2 * config.election_timeout).clamp(TIMEOUT, MAX_FORCE_TIMEOUT);
-        let wait = CALLER_WAIT + time_limit;
+        let caller_wait = CALLER_WAIT.max(time_limit / 2);
+        let wait = caller_wait + time_limit;
         slog::info!(logger, "forcing a cluster in about {wait:?}, unless a majority runs");
-        sleep(CALLER_WAIT).await;
+        sleep(caller_wait).await;
         lifecycle.handle(Event::CallersAwaited)?;
-        self.survey(time_limit).await?;
-        // Another force may have the turn.
-        while lifecycle.ask(Lifecycle::needs_force) {
+        // Later claims may be this member's own: it asks its own URLs, and may share a certificate.
+        let peer_claims = acceptor.unproven_claims();
+        loop {
+            self.decide(self.ask_all(time_limit, &peer_claims).await).await?;
+            if !lifecycle.ask(Lifecycle::needs_force) {
+                return Ok(());
+            }
+            // Another force has the turn.
             sleep(FORMING_PAUSE).await;
-            self.survey(time_limit).await?;
         }
-        Ok(())
     }
 
     /// Surveys the others whenever that may change something.
@@ -100,8 +105,13 @@ impl Surveyor {
         }
     }
 
-    /// Makes one survey, and carries out everything that follows from it.
+    /// Makes one survey, and acts on it.
     async fn survey(&self, time_limit: Duration) -> Result<(), Fatal> {
+        self.decide(self.ask_all(time_limit, &HashSet::new()).await).await
+    }
+
+    /// Returns a complete survey. `peer_claims` are those of callers that may run at a silent URL.
+    async fn ask_all(&self, time_limit: Duration, peer_claims: &HashSet<Claim>) -> Survey {
         let reached = match self.parts.handle.joined() {
             Ok(running) => running.directory.peers(),
             Err(_) => Vec::from_iter(self.parts.stored_reached_urls()),
@@ -111,10 +121,40 @@ impl Surveyor {
         let mut urls = self.parts.lifecycle.ask(|lifecycle| lifecycle.to_ask(&survey));
         while !urls.is_empty() {
             let answers = join_all(urls.iter().map(|url| self.await_report(url, time_limit))).await;
-            urls.into_iter().zip(answers).for_each(|(url, answer)| survey.add(url, answer));
+            for (url, answer) in urls.into_iter().zip(answers) {
+                let answer = answer.map_err(|it| self.with_unproven_caller(it, &url, peer_claims));
+                survey.add(url, answer);
+            }
             urls = self.parts.lifecycle.ask(|lifecycle| lifecycle.to_ask(&survey));
         }
+        survey
+    }
 
+    /// Counts an absent peer as untrusted if a caller with a certificate for its host is still refused
+    /// for its address. Broken DNS causes both, and would otherwise hide a healthy majority.
+    fn with_unproven_caller(
+        &self,
+        failure: Unanswered,
+        url: &str,
+        peer_claims: &HashSet<Claim>,
+    ) -> Unanswered {
+        let (host, _) = split_url(url);
+        let unproven = self.parts.acceptor.unproven_claims();
+        match peer_claims.intersection(&unproven).find(|claim| claim.names_host(host)) {
+            Some(Claim { from, .. }) if failure.presence == Presence::Absent => Unanswered {
+                why: format!(
+                    "{}; a certificate for that host has called from {from}, but neither it nor DNS \
+                     confirms that address",
+                    failure.why
+                ),
+                presence: Presence::Untrusted,
+            },
+            _ => failure,
+        }
+    }
+
+    /// Gives a survey to the lifecycle, and carries out everything that follows from it.
+    async fn decide(&self, survey: Survey) -> Result<(), Fatal> {
         let mut effects = VecDeque::from(self.parts.lifecycle.handle(Event::Surveyed(survey))?);
         while let Some(effect) = effects.pop_front() {
             if let Some(answer) = self.carry_out(effect).await? {

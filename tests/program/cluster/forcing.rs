@@ -27,9 +27,11 @@ pub async fn serve_newer_peer(url: &str, answer_delay: Duration, lost_calls: usi
     });
 }
 
-async fn assert_force_is_refused(node: &mut Node) {
+/// Awaits the end of a process, which must refuse its force with a line that names this cause.
+pub async fn assert_force_is_refused(node: &mut Node, cause: &str) {
     assert_eq!(node.wait_exit(DEADLINE).await, Some(1), "{}", node.log());
-    assert!(node.failure().contains("a majority of the cluster may run"), "{}", node.failure());
+    let line = node.failure();
+    assert!(line.contains("a majority of the cluster may run") && line.contains(cause), "{line}");
 }
 
 #[tokio::test]
@@ -46,7 +48,7 @@ async fn a_force_waits_for_a_slow_peer_also_if_its_own_host_name_resolves_late()
     node.spawn();
     node.wait_log("host name to resolve").await;
     fs::write(hosts, "127.0.0.1 localhost store-1\n").expect("make the name known");
-    assert_force_is_refused(node).await;
+    assert_force_is_refused(node, "cannot be asked").await;
     // A script would have taken the flag off.
     assert!(!node.log().contains("listening for clients"), "{}", node.log());
 }
@@ -76,8 +78,7 @@ async fn a_force_is_refused_beside_callers_whose_names_do_not_resolve() {
     // Gives peers on a busy machine enough time to call.
     node.set("--election-timeout", "5s");
     node.spawn();
-    assert_force_is_refused(node).await;
-    assert!(node.failure().contains("cannot be called back"), "{}", node.failure());
+    assert_force_is_refused(node, "cannot be called back").await;
     cluster.http(2).put("key", "the majority goes on").await;
 
     (2..=3).for_each(|id| cluster.node_mut(id).kill());

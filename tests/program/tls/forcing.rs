@@ -1,19 +1,22 @@
 //! `--force-new-cluster` on a member that only a certificate keeps from its cluster.
 
+use std::{fs, path::PathBuf};
+
+use rcgen::SanType;
+
 use super::{
     authority::{Authority, expired},
     peers::{certified_cluster, certify, list},
-    process::{Cluster, DEADLINE},
+    process::Cluster,
 };
+use crate::cluster::{addresses::with_hosts, forcing::assert_force_is_refused};
 
 /// Starts member 3 with the flag, which it must refuse because of this failure.
-async fn assert_force_is_refused(cluster: &mut Cluster, failure: &str) {
+async fn force_in_vain(cluster: &mut Cluster, failure: &str) {
     let node = cluster.node_mut(3);
     node.set("--force-new-cluster", "true");
     node.spawn();
-    assert_eq!(node.wait_exit(DEADLINE).await, Some(1), "{}", node.log());
-    let line = node.failure();
-    assert!(line.contains("a majority of the cluster may run") && line.contains(failure), "{line}");
+    assert_force_is_refused(node, failure).await;
     node.unset("--force-new-cluster");
 }
 
@@ -26,19 +29,19 @@ async fn a_force_is_refused_beside_a_majority_that_a_certificate_hides() {
 
     // The peers refuse this certificate in the handshake.
     authority.issue("member-3", expired);
-    assert_force_is_refused(&mut cluster, "expired certificate").await;
+    force_in_vain(&mut cluster, "expired certificate").await;
 
     // They close the connection after the handshake, without an alert.
     authority.issue("member-3", |params| {
-        params.subject_alt_names = vec![rcgen::SanType::IpAddress([10, 0, 0, 9].into())];
+        params.subject_alt_names = vec![SanType::IpAddress([10, 0, 0, 9].into())];
     });
-    assert_force_is_refused(&mut cluster, "https://127.0.0.1").await;
+    force_in_vain(&mut cluster, "https://127.0.0.1").await;
 
     // Member 3 refuses their certificates, as if it had missed a change of the authority.
     let elsewhere = tempfile::tempdir().expect("a temporary directory");
     let former = Authority::new(elsewhere.path(), "former");
     certify(&mut cluster, 3, &former, &former.issue("member-3", |_| {}));
-    assert_force_is_refused(&mut cluster, "unknown authority").await;
+    force_in_vain(&mut cluster, "unknown authority").await;
 
     certify(&mut cluster, 3, &authority, &authority.issue("member-3", |_| {}));
     cluster.node_mut(3).start().await;
@@ -51,7 +54,7 @@ async fn a_member_that_a_certificate_hides_prevents_a_force_until_it_is_stopped(
     cluster.start_all().await;
     (2..=3).for_each(|id| cluster.node_mut(id).kill());
     authority.issue("member-3", expired);
-    assert_force_is_refused(&mut cluster, "expired certificate").await;
+    force_in_vain(&mut cluster, "expired certificate").await;
 
     cluster.node_mut(1).kill();
     cluster.node_mut(3).set("--force-new-cluster", "true");
@@ -76,4 +79,47 @@ async fn a_member_on_the_port_of_a_dead_peer_does_not_prevent_its_own_force() {
         node.start().await;
         cluster.http(3).put("key", "forced").await;
     }
+}
+
+/// Starts three members that share a certificate with only their host names. Returns them with the
+/// hosts file of member 3, or `None` if members cannot have host names of their own here.
+async fn cluster_with_host_names() -> Option<(Cluster, PathBuf)> {
+    let mut cluster = Cluster::new(3);
+    let dir = cluster.dir().to_owned();
+    let authority = Authority::new(&dir, "ca");
+    let host = |id| SanType::DnsName(format!("store-{id}").try_into().expect("a host name"));
+    let files = authority.issue("store", |it| it.subject_alt_names = [1, 2, 3].map(host).into());
+    let url = |id| format!("https://store-{id}:{}", cluster.node(id).peer_port);
+    let list = [1, 2, 3].map(url).join(",");
+    let mut hosts = PathBuf::new();
+    for id in 1..=3 {
+        certify(&mut cluster, id, &authority, &files);
+        cluster.node_mut(id).set("--cluster", list.clone());
+        hosts = with_hosts(cluster.node_mut(id), &dir, "127.0.0.1 store-1 store-2 store-3\n")?;
+    }
+    cluster.start_all().await;
+    Some((cluster, hosts))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_force_is_refused_beside_callers_whose_addresses_dns_does_not_confirm() {
+    let Some((mut cluster, hosts)) = cluster_with_host_names().await else { return };
+    cluster.node_mut(3).stop().await;
+    cluster.http(1).put("key", "missed by member 3").await;
+
+    // Calls come from 127.0.0.1, which is no longer the address of any name in the certificate.
+    fs::write(&hosts, "127.0.0.2 store-3\n").expect("take the names of the peers away");
+    cluster.node_mut(3).set("--peer-host", "0.0.0.0");
+    // Gives peers on a busy machine enough time to call.
+    cluster.node_mut(3).set("--election-timeout", "5s");
+    force_in_vain(&mut cluster, "has called from 127.0.0.1").await;
+    cluster.node_mut(3).unset("--election-timeout");
+    cluster.http(1).put("key", "the majority goes on").await;
+
+    // Member 3 still refuses the call with which it asks its own URL.
+    (1..=2).for_each(|id| cluster.node_mut(id).kill());
+    cluster.node_mut(3).set("--force-new-cluster", "true");
+    cluster.node_mut(3).start().await;
+    cluster.http(3).put("key", "forced").await;
+    cluster.node(3).wait_log("does not match any of DNSNames").await;
 }
