@@ -382,26 +382,46 @@ pub(super) fn force_beside_quorum(member: &Report) -> Fatal {
     )
 }
 
-pub(super) fn force_beside_hidden_member(url: &str, why: &str) -> Fatal {
+/// Returns the refusal of a force beside a process that may belong to a healthy majority.
+fn force_beside_hidden(process: &str, correction: &str, stop: &str) -> Fatal {
     Fatal::new(
         format!(
-            "a majority of the cluster may run, and --force-new-cluster would lose its writes: a \
-             process at {url} cannot be asked ({why})"
+            "a majority of the cluster may run, and --force-new-cluster would lose its writes: \
+             {process}"
         ),
-        "correct the peer certificates, DNS, the URL's scheme or the version, and start this member \
-         without that flag; to force it anyway, stop the members or proxies at its peers' URLs first, or \
-         cut it off from them",
+        format!(
+            "correct {correction}, and start this member without that flag; to force it anyway, {stop}"
+        ),
     )
 }
 
-pub(super) fn force_beside_caller(url: &str, why: &str) -> Fatal {
-    Fatal::new(
-        format!(
-            "a majority of the cluster may run, and --force-new-cluster would lose its writes: the \
-             member with the URL {url} has called during this start, but cannot be called back ({why})"
+pub(super) fn force_beside_hidden_member(url: &str, why: &str) -> Fatal {
+    force_beside_hidden(
+        &format!("a process at {url} cannot be asked ({why})"),
+        "the peer certificates, the URL's scheme or the version",
+        "stop the members or proxies at its peers' URLs first, or cut it off from them",
+    )
+}
+
+pub(super) fn force_beside_caller(id: u64, url: &str, why: &str) -> Fatal {
+    let id = id_text(id);
+    force_beside_hidden(
+        &format!(
+            "member {id} has called during this start, but cannot be called back at {url} ({why})"
         ),
-        "correct the network or this machine's DNS, and start this member without that flag; to force \
-         it anyway, repeat this start once that member is stopped, wherever it runs, or cut off",
+        "the network or this machine's DNS",
+        "repeat this start once that member is stopped, wherever it runs, or cut off",
+    )
+}
+
+pub(super) fn force_beside_unproven_caller(address: &str) -> Fatal {
+    force_beside_hidden(
+        &format!(
+            "a peer has called from {address}, which its certificate does not name, and DNS has \
+             not confirmed in time"
+        ),
+        "this machine's DNS or the peer certificates",
+        "repeat this start after that correction, or once that peer is stopped or cut off",
     )
 }
 

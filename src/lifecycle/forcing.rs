@@ -57,29 +57,37 @@ impl Lifecycle {
     /// Returns why the force must not go ahead, if a member of this side may run where it cannot be asked.
     /// One such process is enough: it may have a quorum with members that were added since.
     fn hidden_member(&self, own: &Report, survey: &Survey) -> Option<Fatal> {
+        // A firewall or a lookup may fail in one direction, and a wrong name may lead to another member.
+        // A rival's call does not count, because a force must be able to correct a mistaken one.
+        let mut allies = self.calling_allies.iter().filter(|_| !mutant!(ForceBesideCaller));
+        if let Some((id, url)) = allies.find(|(id, _)| !self.has_answered(**id, survey)) {
+            return Some(advice::force_beside_caller(*id, url, survey.why_missed_at(url)));
+        }
+        // This caller could not show its side. It need not be at a listed URL, nor have a listed name.
+        let unproven = survey.unproven_caller.as_ref();
+        if let Some(address) = unproven.filter(|_| !mutant!(ForceBesideUnprovenCaller)) {
+            return Some(advice::force_beside_unproven_caller(address));
+        }
         let peer_urls = self.present_peer_urls(own, survey);
         let mut silent = survey.unanswered().filter(|(url, _)| peer_urls.contains(*url));
-        silent.find_map(|(url, failure)| {
-            if failure.presence != Presence::Absent && !mutant!(ForceBesideHiddenMember) {
-                return Some(advice::force_beside_hidden_member(url, &failure.why));
-            }
-            // A firewall or a lookup may fail in one direction. A rival's call does not count, because
-            // a force must be able to correct a mistaken one.
-            let has_called = self.calling_allies.contains(url) && !mutant!(ForceBesideCaller);
-            let answers_elsewhere = survey.side_of(own).any(|peer| peer.has_own_url(url));
-            (has_called && !answers_elsewhere)
-                .then(|| advice::force_beside_caller(url, &failure.why))
-        })
+        let (url, failure) = silent.find(|(_, failure)| {
+            failure.presence != Presence::Absent && !mutant!(ForceBesideHiddenMember)
+        })?;
+        Some(advice::force_beside_hidden_member(url, &failure.why))
+    }
+
+    /// Returns whether another process has answered as the member `id`, at any URL.
+    fn has_answered(&self, id: u64, survey: &Survey) -> bool {
+        let mut reports = survey.running(self.cluster_id());
+        reports.any(|report| report.hello.member_id == id && !is_own(report, self.options.id))
     }
 
     /// Returns a warning for each peer that the force takes for stopped.
     fn stopped_peers(&self, survey: &Survey) -> impl Iterator<Item = Effect> {
-        let has_answered =
-            |id| survey.running(self.cluster_id()).any(|peer| peer.hello.member_id == id);
         let peers = self.members().iter().filter(|member| member.id != self.options.id);
-        peers.filter(move |peer| !has_answered(peer.id)).filter_map(|peer| {
-            let failure = survey.answer(&peer.peer_url)?.err()?;
-            Some(Effect::Warn(advice::stopped_peer(peer, &failure.why)))
+        let stopped = peers.filter(|peer| !self.has_answered(peer.id, survey));
+        stopped.map(|peer| {
+            Effect::Warn(advice::stopped_peer(peer, survey.why_missed_at(&peer.peer_url)))
         })
     }
 
@@ -94,9 +102,7 @@ impl Lifecycle {
         if self.awaits_callers {
             return;
         }
-        // The original of a copied disk has this id too, but takes part.
-        let is_self = |report: &Report| report.hello.member_id == id && report.has_withdrawn();
-        let peers = survey.running(Some(cluster_id)).filter(|report| !is_self(report));
+        let peers = survey.running(Some(cluster_id)).filter(|report| !is_own(report, id));
         let mut working = peers.clone().filter(|peer| survey.expects_quorum(peer));
         let is_own_side = |peer: &&Report| {
             (peer.fits(&own) && !peer.has_removed(id)) || mutant!(RefuseForceBesideRival)
@@ -137,6 +143,12 @@ impl Lifecycle {
         self.run(effects);
         effects.push(Effect::Warn(advice::forced(new_cluster_id)));
     }
+}
+
+/// Returns whether a report comes from the process that awaits its force. The original of a copied disk
+/// has its id too, but takes part.
+fn is_own(report: &Report, own_id: u64) -> bool {
+    report.hello.member_id == own_id && report.has_withdrawn()
 }
 
 /// Returns the members after a force: only this one, as a voter. `peer_url` is its URL if its log

@@ -115,8 +115,9 @@ pub enum Event {
     AdmissionAnswered(Result<Admission, String>),
     /// [`Effect::ReadCopies`] has found these.
     CopiesRead(Vec<SetAsideCopy>),
-    /// A member with this cluster id has called from this URL. Only a stream of raft has a lineage.
-    Called(u64, String, Option<Lineage>),
+    /// A member with this cluster id has called from this URL. Only a stream of raft has the
+    /// sender's id and lineage.
+    Called(u64, String, Option<(u64, Lineage)>),
     /// This member has listened for so long that running members which miss it should have called.
     CallersAwaited,
     /// This peer has refused a stream, because it knows that this member has had this state.

@@ -54,7 +54,10 @@ mod notices;
 mod standing;
 mod survey;
 
-use std::{collections::BTreeSet, mem::discriminant};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    mem::discriminant,
+};
 
 #[cfg(doc)]
 use crate::raftlog::TermHistory;
@@ -106,8 +109,8 @@ pub struct Lifecycle {
     /// URLs that the next survey includes: those of callers, and of rivals that a peer has named.
     callers: BTreeSet<String>,
     /// Those of `callers` that are of this side, and want to run raft with this member while it awaits
-    /// its force.
-    calling_allies: BTreeSet<String>,
+    /// its force, by their ids.
+    calling_allies: BTreeMap<u64, String>,
     /// Whether [`Event::CallersAwaited`] is still to come.
     awaits_callers: bool,
     /// Whether this member lets another one force first.
@@ -169,7 +172,7 @@ impl Lifecycle {
             surveys: 0,
             misses: 0,
             callers: BTreeSet::new(),
-            calling_allies: BTreeSet::new(),
+            calling_allies: BTreeMap::new(),
             awaits_callers: true,
             defers_force: false,
             withdrawal: None,
@@ -211,9 +214,7 @@ impl Lifecycle {
             Event::BindAnswered(url, answer) => self.finish_joining(&url, answer, effects),
             Event::AdmissionAnswered(answer) => self.take_admission(answer, effects),
             Event::CopiesRead(copies) => self.copies = Some(copies),
-            Event::Called(cluster_id, url, lineage) => {
-                self.note_caller(cluster_id, url, lineage.as_ref());
-            }
+            Event::Called(cluster_id, url, sender) => self.note_caller(cluster_id, url, sender),
             Event::CallersAwaited => self.awaits_callers = false,
             // The peer may be a rival, whose memory does not count. The next survey shows that.
             Event::Outdated(peer, known) => _ = self.refusals.learn(peer, &known),
@@ -224,14 +225,19 @@ impl Lifecycle {
     }
 
     /// Adds a URL to the next survey.
-    fn note_caller(&mut self, cluster_id: u64, url: String, lineage: Option<&Lineage>) {
+    fn note_caller(&mut self, cluster_id: u64, url: String, sender: Option<(u64, Lineage)>) {
         let has_own_id = self.cluster_id() == Some(cluster_id);
         // Neither a member that heals nor a founder that waits can know which id its cluster has.
         let is_of_interest = has_own_id || self.heals() || self.founders().is_some();
-        let is_ally = has_own_id && lineage.is_some_and(|theirs| self.lineage.fits(theirs));
+        let new_ally = sender.filter(|(id, lineage)| {
+            has_own_id && self.lineage.fits(lineage) && !self.calling_allies.contains_key(id)
+        });
         // Allies have their own limit, so that other callers cannot hide a majority from a force.
-        if is_ally && self.needs_force() && self.calling_allies.len() < MAX_CONTACTS {
-            self.calling_allies.insert(url.clone());
+        if let Some((id, _)) = new_ally
+            && self.needs_force()
+            && self.calling_allies.len() < MAX_CONTACTS
+        {
+            self.calling_allies.insert(id, url.clone());
             self.callers.insert(url);
         } else if is_of_interest && self.callers.len() < MAX_CONTACTS {
             self.callers.insert(url);

@@ -157,12 +157,6 @@ impl Report {
         self.members().members.iter().flat_map(Member::peer_urls).any(|url| urls.contains(&url))
     }
 
-    /// Returns whether the member lists a URL for itself.
-    pub(super) fn has_own_url(&self, url: &str) -> bool {
-        let own = machine::member(self.members(), self.hello.member_id);
-        own.is_some_and(|own| own.has_peer_url(url))
-    }
-
     pub(super) fn is_on_side_of(&self, other: &Self) -> bool {
         self.hello.cluster_id == other.hello.cluster_id && self.fits(other)
     }
@@ -194,17 +188,24 @@ pub struct Survey {
     /// URLs at which the transport has last reached the peers. They may differ from the listed ones.
     pub(super) reached_urls: BTreeSet<String>,
     answers: BTreeMap<String, Result<Report, Unanswered>>,
+    /// Address of a caller that has a valid certificate, but was refused for that address.
+    pub(super) unproven_caller: Option<String>,
 }
 
 impl Survey {
     /// Begins a survey that includes the URLs at which the peers were last reached.
     pub fn new(reached_urls: BTreeSet<String>) -> Self {
-        Self { reached_urls, answers: BTreeMap::new() }
+        Self { reached_urls, ..Self::default() }
     }
 
     /// Adds the answer from a URL.
     pub fn add(&mut self, url: String, answer: Result<Report, Unanswered>) {
         self.answers.insert(url, answer);
+    }
+
+    /// Notes that a peer has called from an address which neither its certificate nor DNS has confirmed.
+    pub fn note_unproven_caller(&mut self, address: String) {
+        self.unproven_caller = Some(address);
     }
 
     pub(super) fn has_asked(&self, url: &str) -> bool {
@@ -218,6 +219,15 @@ impl Survey {
 
     pub(super) fn answer(&self, url: &str) -> Option<Result<&Report, &Unanswered>> {
         self.answers.get(url).map(Result::as_ref)
+    }
+
+    /// Returns why a URL has not led to the member that was expected there.
+    pub(super) fn why_missed_at(&self, url: &str) -> &str {
+        match self.answer(url) {
+            Some(Err(failure)) => &failure.why,
+            Some(Ok(_)) => "that URL leads to this member, or to a third one",
+            None => "that URL was not asked",
+        }
     }
 
     /// Returns the report from a URL, if it comes from a member of a cluster that could be joined.

@@ -51,8 +51,9 @@ impl PeerService for Service {
         hello
     }
 
-    fn called(&self, cluster_id: u64, url: String, lineage: Option<&str>) {
-        self.lifecycle.notify(Event::Called(cluster_id, url, lineage.and_then(Lineage::parse)));
+    fn called(&self, cluster_id: u64, url: String, sender: Option<(u64, &str)>) {
+        let sender = sender.and_then(|(id, lineage)| Some((id, Lineage::parse(lineage)?)));
+        self.lifecycle.notify(Event::Called(cluster_id, url, sender));
     }
 
     fn notified(&self, rival: FoundingHello, address: String) {

@@ -75,8 +75,9 @@ pub trait PeerService: Send + Sync + 'static {
         FoundingRecord::default()
     }
 
-    /// Takes note of a caller's cluster, URL and lineage. The caller need not be a known member.
-    fn called(&self, _cluster_id: u64, _url: String, _lineage: Option<&str>) {}
+    /// Takes note of a caller's cluster and URL, and of the id and lineage of a stream's sender. The
+    /// caller need not be a known member.
+    fn called(&self, _cluster_id: u64, _url: String, _sender: Option<(u64, &str)>) {}
 
     /// Takes the report that a rival has sent unasked, from this address.
     fn notified(&self, _rival: FoundingHello, _address: String) {}

@@ -307,10 +307,11 @@ impl Server {
         let urls = Vec::from_iter(headers::urls_seen_from(headers, origin));
         let Some(first) = urls.first() else { return };
         let Ok(cluster_id) = headers::number(headers, CLUSTER) else { return };
-        self.service.called(cluster_id, first.clone(), headers::lineage(headers));
+        let from = headers::number(headers, headers::FROM).ok();
+        self.service.called(cluster_id, first.clone(), from.zip(headers::lineage(headers)));
         if let Some(Joined { directory, .. }) = self.service.joined()
             && directory.identity().cluster_id == cluster_id
-            && let Ok(from) = headers::number(headers, headers::FROM)
+            && let Some(from) = from
         {
             directory.hear_of(from, &urls);
         }

@@ -99,7 +99,7 @@ impl World {
             Action::Cut => {
                 match self.partition {
                     Partition::Firewall => self.machines[at].is_firewalled ^= true,
-                    Partition::Network | Partition::Certificates => {
+                    Partition::Network | Partition::Certificates | Partition::Dns => {
                         self.machines[at].is_cut_off ^= true
                     }
                 }

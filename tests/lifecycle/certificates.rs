@@ -25,6 +25,38 @@ fn the_rules_hold_on_walks_between_refused_certificates() {
     walk_all(&SHAPES, with_certificates);
 }
 
+/// Returns empty machines, of which those that are cut off have no DNS.
+fn without_dns(shape: Shape) -> World {
+    let mut world = empty(shape);
+    world.partition = Partition::Dns;
+    world
+}
+
+#[test]
+fn the_rules_hold_on_walks_with_broken_dns() {
+    walk_all(&SHAPES, without_dns);
+}
+
+#[test]
+fn a_force_ends_no_majority_whose_addresses_it_cannot_confirm() {
+    for cluster in SHAPES.map(without_dns).map(grown) {
+        for forcer in cluster.all() {
+            let mut world = cluster.clone();
+            apply(&mut world, Action::Stop, forcer);
+            apply(&mut world, Action::Cut, forcer);
+            apply(&mut world, Action::Force, forcer);
+            let mut mended = world.clone();
+            mended.reunite();
+            mended.settle();
+            assert!(mended.all().all(|at| mended.serves(at)), "rule 2");
+
+            world.stop_all();
+            apply(&mut world, Action::Force, forcer);
+            assert!(world.serves(forcer), "rule 4: the advice does not work");
+        }
+    }
+}
+
 /// Each peer of the forced member is down, hidden by a certificate, or in reach.
 #[test]
 fn a_force_is_refused_exactly_beside_a_majority_or_a_hidden_member() {

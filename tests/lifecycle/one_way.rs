@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use metastore::{
     lifecycle::{Event, Presence, Report, Survey, Unanswered},
-    proto::FoundingHello,
+    proto::{FoundingHello, Identity},
 };
 
 use super::{
@@ -103,6 +103,26 @@ fn a_force_ends_no_majority_that_calls_but_cannot_be_called() {
     }
 }
 
+/// A catch-all record in DNS leads all names to the forced member, or to one of its peers.
+#[test]
+fn a_force_ends_no_calling_majority_whose_urls_lead_to_one_member() {
+    for answerer in [0, 1] {
+        let mut world = grown(empty((3, 3, false)));
+        apply(&mut world, Action::Stop, 0);
+        world.machines[0].flags.force = true;
+        world.launch(0);
+        let mut survey = Survey::default();
+        for peer in [1, 2] {
+            let own_id = world.data_mut(0).identity.member_id;
+            world.open_stream(peer, 0, own_id);
+            survey.add(url(peer), Ok(Report::new(world.lifecycle(answerer).hello(), None)));
+        }
+        world.deliver(0, Event::CallersAwaited);
+        world.deliver(0, Event::Surveyed(survey));
+        assert!(world.machines[0].process.is_none(), "rule 2, all URLs lead to {answerer}");
+    }
+}
+
 #[test]
 fn other_callers_hide_no_calling_majority_from_a_force() {
     let mut world = grown(empty((3, 3, false)));
@@ -129,7 +149,8 @@ fn a_force_notes_a_bounded_number_of_calling_allies() {
     let cluster_id = world.data_mut(0).identity.cluster_id;
     let lineage = world.lifecycle(0).lineage().clone();
     for port in 100..200 {
-        let call = Event::Called(cluster_id, format!("http://1:{port}"), Some(lineage.clone()));
+        let call =
+            Event::Called(cluster_id, format!("http://1:{port}"), Some((port, lineage.clone())));
         world.deliver(0, call);
     }
     assert_eq!((&world.lifecycle(0).to_ask(&Survey::default()) - &known).len(), 32);
@@ -147,9 +168,9 @@ fn a_force_goes_ahead_beside_a_minority_that_answers_at_another_of_its_urls() {
     [0, 2].into_iter().for_each(|at| apply(&mut world, Action::Stop, at));
     world.machines[0].flags.force = true;
     world.launch(0);
-    let cluster_id = world.data_mut(1).identity.cluster_id;
-    let lineage = world.lifecycle(1).lineage().clone();
-    world.deliver(0, Event::Called(cluster_id, blocked_url.to_owned(), Some(lineage)));
+    let Identity { cluster_id, member_id, .. } = world.data_mut(1).identity;
+    let sender = Some((member_id, world.lifecycle(1).lineage().clone()));
+    world.deliver(0, Event::Called(cluster_id, blocked_url.to_owned(), sender));
     world.deliver(0, Event::CallersAwaited);
 
     let mut survey = Survey::default();

@@ -20,7 +20,8 @@ impl World {
         }
         let sender = self.data(from).expect("a member").clone();
         let lineage = self.lifecycle(from).lineage().clone();
-        let call = Event::Called(sender.identity.cluster_id, url(from), Some(lineage.clone()));
+        let presented = Some((sender.identity.member_id, lineage.clone()));
+        let call = Event::Called(sender.identity.cluster_id, url(from), presented);
         self.deliver(to, call);
         let Some(receiver) = self.data(to).filter(|_| self.takes_part(to)) else { return false };
         if (receiver.identity.cluster_id, receiver.identity.member_id)

@@ -263,7 +263,8 @@ impl World {
             let calls_like_ally = self.can_call(other, at)
                 && !self.can_call(at, other)
                 && self.data(other).is_some_and(|data| Self::share_lineage(own, data));
-            let is_hidden = self.distrusts(at, other) || calls_like_ally;
+            let is_hidden =
+                self.distrusts(at, other) || self.calls_unproven(other, at) || calls_like_ally;
             if is_ally || is_hidden || own.members().members.len() == 1 {
                 self.machines[other].process = None;
             }

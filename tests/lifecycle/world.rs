@@ -106,6 +106,8 @@ pub enum Partition {
     Firewall,
     /// Each side refuses the certificates of the other, and so notices its processes.
     Certificates,
+    /// The side that is cut off has no DNS. So it cannot call the other, and refuses its calls.
+    Dns,
 }
 
 #[derive(Debug, Clone)]
@@ -252,7 +254,16 @@ impl World {
     pub fn distrusts(&self, from: usize, to: usize) -> bool {
         let to = &self.machines[to];
         let is_cut = self.machines[from].is_cut_off != to.is_cut_off;
-        self.partition == Partition::Certificates && is_cut && to.process.is_some()
+        let is_refused = self.partition == Partition::Certificates
+            || (self.partition == Partition::Dns && to.is_cut_off);
+        is_refused && is_cut && to.process.is_some()
+    }
+
+    /// Returns whether a process keeps calling a machine that cannot confirm its address.
+    pub fn calls_unproven(&self, from: usize, to: usize) -> bool {
+        let lacks_dns = self.partition == Partition::Dns && self.machines[to].is_cut_off;
+        let calls = self.takes_part(from) && self.listed_by(from, to).is_some();
+        lacks_dns && !self.machines[from].is_cut_off && calls
     }
 
     fn reaches_etcd(&self, from: usize, to: usize) -> bool {
@@ -340,6 +351,9 @@ impl World {
         // A period lasts for one round here, in which each process makes one survey.
         self.deliver(at, Event::NoticePeriodEnded);
         let mut survey = Survey::default();
+        if let Some(caller) = self.all().find(|peer| self.calls_unproven(*peer, at)) {
+            survey.note_unproven_caller(url(caller));
+        }
         loop {
             let urls = self.lifecycle(at).to_ask(&survey);
             if urls.is_empty() {

@@ -293,7 +293,9 @@ impl Check {
             | Mutant::IgnoreReportedRival
             | Mutant::ForceBesideCaller => Self::OneWay,
             Mutant::OvertakeLowerClaim => Self::OverlappingForces,
-            Mutant::ForceBesideHiddenMember => Self::Certificates,
+            Mutant::ForceBesideHiddenMember | Mutant::ForceBesideUnprovenCaller => {
+                Self::Certificates
+            }
             Mutant::CountLateFounder | Mutant::FoundBeforeCallers => Self::RestoredAgain,
             Mutant::TakeIdFromLeftover
             | Mutant::TakeIdFromOlderList

@@ -150,6 +150,8 @@ mutants! {
     ForceBesideHiddenMember,
     /// A force takes the peers that call it, but cannot be called back, for stopped ones.
     ForceBesideCaller,
+    /// A force overlooks the callers that it refuses for their addresses.
+    ForceBesideUnprovenCaller,
     /// A force that was interrupted after it stored its members is taken for a flag left on.
     AbandonForce,
     /// A force goes ahead before an overlapping one of lower rank has deferred to it.

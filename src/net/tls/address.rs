@@ -26,7 +26,7 @@ use crate::net::resolver::Lookups;
 /// Number of a certificate's names that are looked up at once, so that one that hangs delays no other.
 const MAX_LOOKUPS: usize = 16;
 
-/// Maximum number of unproven claims that are kept.
+/// Maximum number of unproven claims that are kept. One is enough to stop a force.
 const MAX_UNPROVEN: usize = 32;
 
 /// All inputs of the comparison.
@@ -38,16 +38,6 @@ pub(crate) struct Claim {
     pub dns_names: Vec<String>,
     /// Address from which the peer connects.
     pub from: IpAddr,
-}
-
-impl Claim {
-    /// Returns whether the certificate names a host, given by its name or its address.
-    pub(crate) fn names_host(&self, host: &str) -> bool {
-        match host.parse::<IpAddr>() {
-            Ok(address) => self.addresses.contains(&address),
-            Err(_) => self.dns_names.iter().any(|it| matches(it, &host.to_ascii_lowercase())),
-        }
-    }
 }
 
 /// Proof that a claim has passed the comparison. Each connection with that claim holds it.
@@ -186,21 +176,6 @@ mod tests {
             assert!(proofs.prove(claim(last_byte)).await.is_err());
         }
         assert_eq!(proofs.unproven().len(), MAX_UNPROVEN);
-    }
-
-    #[test]
-    fn a_claim_names_the_hosts_of_its_certificate() {
-        let claim = Claim {
-            addresses: vec!["::1".parse().unwrap()],
-            dns_names: vec!["store-1".to_owned(), "*.example.com".to_owned()],
-            from: IpAddr::from([10, 0, 0, 1]),
-        };
-        for host in ["::1", "Store-1", "store-2.example.com"] {
-            assert!(claim.names_host(host), "{host}");
-        }
-        for host in ["10.0.0.1", "store-2", "example.com"] {
-            assert!(!claim.names_host(host), "{host}");
-        }
     }
 
     #[test]

@@ -44,7 +44,6 @@ pub use connector::{client_config, plain_client_config};
 pub use reasons::explain;
 
 pub(crate) use acceptor::{Accepted, HANDSHAKE_RECORD};
-pub(crate) use address::Claim;
 pub(crate) use connector::Connector;
 pub(crate) use lapse::Lapse;
 pub(crate) use reasons::tls_error;

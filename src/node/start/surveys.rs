@@ -1,7 +1,7 @@
 //! Task that surveys the other members for the [`Lifecycle`], and carries out its calls to them.
 
 use std::{
-    collections::{BTreeSet, HashSet, VecDeque},
+    collections::{BTreeSet, VecDeque},
     slice,
     sync::Arc,
     time::Duration,
@@ -11,10 +11,9 @@ use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
-    config::{is_https, split_url},
+    config::is_https,
     error::Fatal,
     lifecycle::{Effect, Event, Lifecycle, Presence, Report, Survey, Unanswered},
-    net::tls::Claim,
     node::{Parts, handle::Running, replacement},
     proto::{FoundingHello, FoundingRecord, JoinRequest},
     transport::CallError,
@@ -68,7 +67,11 @@ impl Surveyor {
         // Later claims may be this member's own: it asks its own URLs, and may share a certificate.
         let peer_claims = acceptor.unproven_claims();
         loop {
-            self.decide(self.ask_all(time_limit, &peer_claims).await).await?;
+            let mut survey = self.ask_all(time_limit).await;
+            if let Some(claim) = peer_claims.intersection(&acceptor.unproven_claims()).next() {
+                survey.note_unproven_caller(claim.from.to_string());
+            }
+            self.decide(survey).await?;
             if !lifecycle.ask(Lifecycle::needs_force) {
                 return Ok(());
             }
@@ -107,11 +110,11 @@ impl Surveyor {
 
     /// Makes one survey, and acts on it.
     async fn survey(&self, time_limit: Duration) -> Result<(), Fatal> {
-        self.decide(self.ask_all(time_limit, &HashSet::new()).await).await
+        self.decide(self.ask_all(time_limit).await).await
     }
 
-    /// Returns a complete survey. `peer_claims` are those of callers that may run at a silent URL.
-    async fn ask_all(&self, time_limit: Duration, peer_claims: &HashSet<Claim>) -> Survey {
+    /// Asks all URLs that the lifecycle names.
+    async fn ask_all(&self, time_limit: Duration) -> Survey {
         let reached = match self.parts.handle.joined() {
             Ok(running) => running.directory.peers(),
             Err(_) => Vec::from_iter(self.parts.stored_reached_urls()),
@@ -121,36 +124,10 @@ impl Surveyor {
         let mut urls = self.parts.lifecycle.ask(|lifecycle| lifecycle.to_ask(&survey));
         while !urls.is_empty() {
             let answers = join_all(urls.iter().map(|url| self.await_report(url, time_limit))).await;
-            for (url, answer) in urls.into_iter().zip(answers) {
-                let answer = answer.map_err(|it| self.with_unproven_caller(it, &url, peer_claims));
-                survey.add(url, answer);
-            }
+            urls.into_iter().zip(answers).for_each(|(url, answer)| survey.add(url, answer));
             urls = self.parts.lifecycle.ask(|lifecycle| lifecycle.to_ask(&survey));
         }
         survey
-    }
-
-    /// Counts an absent peer as untrusted if a caller with a certificate for its host is still refused
-    /// for its address. Broken DNS causes both, and would otherwise hide a healthy majority.
-    fn with_unproven_caller(
-        &self,
-        failure: Unanswered,
-        url: &str,
-        peer_claims: &HashSet<Claim>,
-    ) -> Unanswered {
-        let (host, _) = split_url(url);
-        let unproven = self.parts.acceptor.unproven_claims();
-        match peer_claims.intersection(&unproven).find(|claim| claim.names_host(host)) {
-            Some(Claim { from, .. }) if failure.presence == Presence::Absent => Unanswered {
-                why: format!(
-                    "{}; a certificate for that host has called from {from}, but neither it nor DNS \
-                     confirms that address",
-                    failure.why
-                ),
-                presence: Presence::Untrusted,
-            },
-            _ => failure,
-        }
     }
 
     /// Gives a survey to the lifecycle, and carries out everything that follows from it.
@@ -211,14 +188,19 @@ impl Surveyor {
     async fn await_report(&self, url: &str, time_limit: Duration) -> Result<Report, Unanswered> {
         let deadline = Instant::now() + time_limit;
         let asks_again = self.parts.lifecycle.ask(Lifecycle::needs_force);
-        loop {
+        let is_absent = |answer: &Result<Report, Unanswered>| {
+            answer.as_ref().is_err_and(|failure| failure.presence == Presence::Absent)
+        };
+        let first = self.ask_for_report(url, time_limit).await;
+        while asks_again && is_absent(&first) && Instant::now() + FORMING_PAUSE < deadline {
+            sleep(FORMING_PAUSE).await;
             let answer = self.ask_for_report(url, deadline - Instant::now()).await;
-            let is_absent = answer.as_ref().is_err_and(|it| it.presence == Presence::Absent);
-            if !asks_again || !is_absent || Instant::now() + FORMING_PAUSE >= deadline {
+            if !is_absent(&answer) {
                 return answer;
             }
-            sleep(FORMING_PAUSE).await;
         }
+        // A later question has had less time, so its failure may say only that.
+        first
     }
 
     async fn ask_for_report(&self, url: &str, time_limit: Duration) -> Result<Report, Unanswered> {

@@ -137,3 +137,31 @@ async fn last_term_shows_the_newer_data_of_two_members_in_the_same_term() {
     cluster.node_mut(successor).start().await;
     assert_eq!(cluster.http(successor).get("key").await.as_deref(), Some("missed by member 1"));
 }
+
+#[tokio::test]
+async fn a_force_is_refused_beside_callers_whose_names_lead_to_the_forced_member() {
+    let mut cluster = Cluster::new(3);
+    let dir = cluster.dir().to_owned();
+    // Members share a port, so each needs its own address.
+    let port = cluster.node(1).peer_port;
+    let list = [1, 2, 3].map(|id| format!("http://store-{id}:{port}")).join(",");
+    let names = "127.0.0.1 store-1\n127.61.0.2 store-2\n127.61.0.3 store-3\n";
+    let mut hosts = Vec::new();
+    for id in 1..=3 {
+        let node = cluster.node_mut(id);
+        node.set("--cluster", list.clone());
+        let Some(file) = with_hosts(node, &dir, names) else { return };
+        hosts.push(file);
+    }
+    cluster.start_all().await;
+    cluster.node_mut(1).stop().await;
+
+    fs::write(&hosts[0], "127.0.0.1 store-1 store-2 store-3\n").expect("mislead the names");
+    let node = cluster.node_mut(1);
+    node.set("--force-new-cluster", "true");
+    // Gives peers on a busy machine enough time to call.
+    node.set("--election-timeout", "5s");
+    node.spawn();
+    assert_force_is_refused(node, "that URL leads to this member").await;
+    cluster.http(2).put("key", "the majority goes on").await;
+}
