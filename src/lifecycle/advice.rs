@@ -390,7 +390,8 @@ fn force_beside_hidden(process: &str, correction: &str, stop: &str) -> Fatal {
              {process}"
         ),
         format!(
-            "correct {correction}, and start this member without that flag; to force it anyway, {stop}"
+            "if a majority runs, correct {correction}, and start this member without that flag; to force \
+             it anyway, {stop}"
         ),
     )
 }
@@ -409,19 +410,17 @@ pub(super) fn force_beside_caller(id: u64, url: &str, why: &str) -> Fatal {
         &format!(
             "member {id} has called during this start, but cannot be called back at {url} ({why})"
         ),
-        "the network or this machine's DNS",
+        "the network, the URL's scheme or this machine's DNS",
         "repeat this start once that member is stopped, wherever it runs, or cut off",
     )
 }
 
-pub(super) fn force_beside_unproven_caller(address: &str) -> Fatal {
+pub(super) fn force_beside_unproven_caller(caller: &str) -> Fatal {
     force_beside_hidden(
-        &format!(
-            "a peer has called from {address}, which its certificate does not name, and DNS has \
-             not confirmed in time"
-        ),
-        "this machine's DNS or the peer certificates",
-        "repeat this start after that correction, or once that peer is stopped or cut off",
+        &format!("a process has called from {caller}, and its address was not confirmed"),
+        "that certificate or this machine's DNS",
+        "repeat this start after that correction, with a longer --election-timeout if DNS is slow, or \
+         once that process is stopped or cut off",
     )
 }
 

@@ -60,13 +60,13 @@ impl Lifecycle {
         // A firewall or a lookup may fail in one direction, and a wrong name may lead to another member.
         // A rival's call does not count, because a force must be able to correct a mistaken one.
         let mut allies = self.calling_allies.iter().filter(|_| !mutant!(ForceBesideCaller));
-        if let Some((id, url)) = allies.find(|(id, _)| !self.has_answered(**id, survey)) {
+        if let Some((id, url)) = allies.find(|(id, url)| !has_answered(*id, url, own, survey)) {
             return Some(advice::force_beside_caller(*id, url, survey.why_missed_at(url)));
         }
         // This caller could not show its side. It need not be at a listed URL, nor have a listed name.
         let unproven = survey.unproven_caller.as_ref();
-        if let Some(address) = unproven.filter(|_| !mutant!(ForceBesideUnprovenCaller)) {
-            return Some(advice::force_beside_unproven_caller(address));
+        if let Some(caller) = unproven.filter(|_| !mutant!(ForceBesideUnprovenCaller)) {
+            return Some(advice::force_beside_unproven_caller(caller));
         }
         let peer_urls = self.present_peer_urls(own, survey);
         let mut silent = survey.unanswered().filter(|(url, _)| peer_urls.contains(*url));
@@ -76,16 +76,12 @@ impl Lifecycle {
         Some(advice::force_beside_hidden_member(url, &failure.why))
     }
 
-    /// Returns whether another process has answered as the member `id`, at any URL.
-    fn has_answered(&self, id: u64, survey: &Survey) -> bool {
-        let mut reports = survey.running(self.cluster_id());
-        reports.any(|report| report.hello.member_id == id && !is_own(report, self.options.id))
-    }
-
     /// Returns a warning for each peer that the force takes for stopped.
     fn stopped_peers(&self, survey: &Survey) -> impl Iterator<Item = Effect> {
         let peers = self.members().iter().filter(|member| member.id != self.options.id);
-        let stopped = peers.filter(|peer| !self.has_answered(peer.id, survey));
+        let has_report =
+            |id| survey.running(self.cluster_id()).any(|peer| peer.hello.member_id == id);
+        let stopped = peers.filter(move |peer| !has_report(peer.id));
         stopped.map(|peer| {
             Effect::Warn(advice::stopped_peer(peer, survey.why_missed_at(&peer.peer_url)))
         })
@@ -102,7 +98,9 @@ impl Lifecycle {
         if self.awaits_callers {
             return;
         }
-        let peers = survey.running(Some(cluster_id)).filter(|report| !is_own(report, id));
+        // The original of a copied disk has this id too, but takes part.
+        let is_self = |report: &Report| report.hello.member_id == id && report.has_withdrawn();
+        let peers = survey.running(Some(cluster_id)).filter(|report| !is_self(report));
         let mut working = peers.clone().filter(|peer| survey.expects_quorum(peer));
         let is_own_side = |peer: &&Report| {
             (peer.fits(&own) && !peer.has_removed(id)) || mutant!(RefuseForceBesideRival)
@@ -145,10 +143,15 @@ impl Lifecycle {
     }
 }
 
-/// Returns whether a report comes from the process that awaits its force. The original of a copied disk
-/// has its id too, but takes part.
-fn is_own(report: &Report, own_id: u64) -> bool {
-    report.hello.member_id == own_id && report.has_withdrawn()
+/// Returns whether the member `id`, which has called from `url`, has answered there or at another of its
+/// URLs. The id alone does not tell it from a copy of its disk, nor the URL from another member.
+fn has_answered(id: u64, url: &str, own: &Report, survey: &Survey) -> bool {
+    let is_caller = |peer: &Report| {
+        let has_ids = peer.hello.cluster_id == own.hello.cluster_id && peer.hello.member_id == id;
+        has_ids && !peer.has_withdrawn()
+    };
+    survey.running_at(url).is_some_and(is_caller)
+        || survey.side_of(own).any(|peer| is_caller(peer) && peer.has_own_url(url))
 }
 
 /// Returns the members after a force: only this one, as a voter. `peer_url` is its URL if its log

@@ -54,10 +54,7 @@ mod notices;
 mod standing;
 mod survey;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    mem::discriminant,
-};
+use std::{collections::BTreeSet, mem::discriminant};
 
 #[cfg(doc)]
 use crate::raftlog::TermHistory;
@@ -109,8 +106,8 @@ pub struct Lifecycle {
     /// URLs that the next survey includes: those of callers, and of rivals that a peer has named.
     callers: BTreeSet<String>,
     /// Those of `callers` that are of this side, and want to run raft with this member while it awaits
-    /// its force, by their ids.
-    calling_allies: BTreeMap<u64, String>,
+    /// its force, each with its id.
+    calling_allies: BTreeSet<(u64, String)>,
     /// Whether [`Event::CallersAwaited`] is still to come.
     awaits_callers: bool,
     /// Whether this member lets another one force first.
@@ -172,7 +169,7 @@ impl Lifecycle {
             surveys: 0,
             misses: 0,
             callers: BTreeSet::new(),
-            calling_allies: BTreeMap::new(),
+            calling_allies: BTreeSet::new(),
             awaits_callers: true,
             defers_force: false,
             withdrawal: None,
@@ -229,15 +226,13 @@ impl Lifecycle {
         let has_own_id = self.cluster_id() == Some(cluster_id);
         // Neither a member that heals nor a founder that waits can know which id its cluster has.
         let is_of_interest = has_own_id || self.heals() || self.founders().is_some();
-        let new_ally = sender.filter(|(id, lineage)| {
-            has_own_id && self.lineage.fits(lineage) && !self.calling_allies.contains_key(id)
-        });
+        let ally = sender.filter(|(_, lineage)| has_own_id && self.lineage.fits(lineage));
         // Allies have their own limit, so that other callers cannot hide a majority from a force.
-        if let Some((id, _)) = new_ally
+        if let Some((id, _)) = ally
             && self.needs_force()
             && self.calling_allies.len() < MAX_CONTACTS
         {
-            self.calling_allies.insert(id, url.clone());
+            self.calling_allies.insert((id, url.clone()));
             self.callers.insert(url);
         } else if is_of_interest && self.callers.len() < MAX_CONTACTS {
             self.callers.insert(url);

@@ -157,6 +157,12 @@ impl Report {
         self.members().members.iter().flat_map(Member::peer_urls).any(|url| urls.contains(&url))
     }
 
+    /// Returns whether the member lists a URL for itself.
+    pub(super) fn has_own_url(&self, url: &str) -> bool {
+        let own = machine::member(self.members(), self.hello.member_id);
+        own.is_some_and(|own| own.has_peer_url(url))
+    }
+
     pub(super) fn is_on_side_of(&self, other: &Self) -> bool {
         self.hello.cluster_id == other.hello.cluster_id && self.fits(other)
     }
@@ -188,7 +194,7 @@ pub struct Survey {
     /// URLs at which the transport has last reached the peers. They may differ from the listed ones.
     pub(super) reached_urls: BTreeSet<String>,
     answers: BTreeMap<String, Result<Report, Unanswered>>,
-    /// Address of a caller that has a valid certificate, but was refused for that address.
+    /// Description of a caller that has a valid certificate, but was refused for its address.
     pub(super) unproven_caller: Option<String>,
 }
 
@@ -203,9 +209,9 @@ impl Survey {
         self.answers.insert(url, answer);
     }
 
-    /// Notes that a peer has called from an address which neither its certificate nor DNS has confirmed.
-    pub fn note_unproven_caller(&mut self, address: String) {
-        self.unproven_caller = Some(address);
+    /// Notes a caller whose address neither its certificate nor DNS has confirmed.
+    pub fn note_unproven_caller(&mut self, description: String) {
+        self.unproven_caller = Some(description);
     }
 
     pub(super) fn has_asked(&self, url: &str) -> bool {
@@ -225,8 +231,8 @@ impl Survey {
     pub(super) fn why_missed_at(&self, url: &str) -> &str {
         match self.answer(url) {
             Some(Err(failure)) => &failure.why,
-            Some(Ok(_)) => "that URL leads to this member, or to a third one",
-            None => "that URL was not asked",
+            Some(Ok(_)) => "that URL leads to this member, or to a third process",
+            None => "not asked: the call came late, or this member lists only https URLs",
         }
     }
 

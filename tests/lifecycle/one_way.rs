@@ -123,6 +123,29 @@ fn a_force_ends_no_calling_majority_whose_urls_lead_to_one_member() {
     }
 }
 
+/// The member has moved since, and an older copy of its disk runs at its listed URL.
+#[test]
+fn a_copy_of_a_caller_does_not_answer_for_it() {
+    let mut world = grown(empty((3, 3, false)));
+    [0, 2].into_iter().for_each(|at| apply(&mut world, Action::Stop, at));
+    world.machines[0].flags.force = true;
+    world.launch(0);
+    let Identity { cluster_id, member_id, .. } = world.data_mut(1).identity;
+    let sender = Some((member_id, world.lifecycle(1).lineage().clone()));
+    let moved_url = "http://1:2".to_owned();
+    for caller_url in [url(1), moved_url.clone()] {
+        world.deliver(0, Event::Called(cluster_id, caller_url, sender.clone()));
+    }
+    world.deliver(0, Event::CallersAwaited);
+
+    let mut survey = Survey::default();
+    let failure = Unanswered { why: "no report".to_owned(), presence: Presence::Absent };
+    survey.add(moved_url, Err(failure));
+    (0..3).for_each(|at| world.ask(0, url(at), &mut survey));
+    world.deliver(0, Event::Surveyed(survey));
+    assert!(world.machines[0].process.is_none(), "rule 2");
+}
+
 #[test]
 fn other_callers_hide_no_calling_majority_from_a_force() {
     let mut world = grown(empty((3, 3, false)));

@@ -11,6 +11,7 @@
 
 use std::{
     collections::{HashMap, HashSet},
+    fmt,
     future::ready,
     net::IpAddr,
     sync::{Arc, Weak},
@@ -38,6 +39,14 @@ pub(crate) struct Claim {
     pub dns_names: Vec<String>,
     /// Address from which the peer connects.
     pub from: IpAddr,
+}
+
+impl fmt::Display for Claim {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let addresses = self.addresses.iter().map(IpAddr::to_string);
+        let hosts = Vec::from_iter(self.dns_names.iter().cloned().chain(addresses));
+        write!(out, "{} with a certificate for {hosts:?}", self.from)
+    }
 }
 
 /// Proof that a claim has passed the comparison. Each connection with that claim holds it.

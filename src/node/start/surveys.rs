@@ -69,7 +69,7 @@ impl Surveyor {
         loop {
             let mut survey = self.ask_all(time_limit).await;
             if let Some(claim) = peer_claims.intersection(&acceptor.unproven_claims()).next() {
-                survey.note_unproven_caller(claim.from.to_string());
+                survey.note_unproven_caller(claim.to_string());
             }
             self.decide(survey).await?;
             if !lifecycle.ask(Lifecycle::needs_force) {

@@ -112,7 +112,7 @@ async fn a_force_is_refused_beside_callers_whose_addresses_dns_does_not_confirm(
     cluster.node_mut(3).set("--peer-host", "0.0.0.0");
     // Gives peers on a busy machine enough time to call.
     cluster.node_mut(3).set("--election-timeout", "5s");
-    force_in_vain(&mut cluster, "has called from 127.0.0.1").await;
+    force_in_vain(&mut cluster, r#"from 127.0.0.1 with a certificate for ["store-1""#).await;
     cluster.node_mut(3).unset("--election-timeout");
     cluster.http(1).put("key", "the majority goes on").await;
 
