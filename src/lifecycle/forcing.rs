@@ -98,9 +98,7 @@ impl Lifecycle {
         if self.awaits_callers {
             return;
         }
-        // The original of a copied disk has this id too, but takes part.
-        let is_self = |report: &Report| report.hello.member_id == id && report.has_withdrawn();
-        let peers = survey.running(Some(cluster_id)).filter(|report| !is_self(report));
+        let peers = survey.running(Some(cluster_id)).filter(|report| !is_self(report, &own));
         let mut working = peers.clone().filter(|peer| survey.expects_quorum(peer));
         let is_own_side = |peer: &&Report| {
             (peer.fits(&own) && !peer.has_removed(id)) || mutant!(RefuseForceBesideRival)
@@ -143,12 +141,18 @@ impl Lifecycle {
     }
 }
 
+/// Returns whether a report is that of the member that awaits its force. The original of a copied disk
+/// has its id too, but takes part.
+fn is_self(report: &Report, own: &Report) -> bool {
+    report.hello.member_id == own.hello.member_id && report.has_withdrawn()
+}
+
 /// Returns whether the member `id`, which has called from `url`, has answered there or at another of its
 /// URLs. The id alone does not tell it from a copy of its disk, nor the URL from another member.
 fn has_answered(id: u64, url: &str, own: &Report, survey: &Survey) -> bool {
     let is_caller = |peer: &Report| {
         let has_ids = peer.hello.cluster_id == own.hello.cluster_id && peer.hello.member_id == id;
-        has_ids && !peer.has_withdrawn()
+        has_ids && !is_self(peer, own)
     };
     survey.running_at(url).is_some_and(is_caller)
         || survey.side_of(own).any(|peer| is_caller(peer) && peer.has_own_url(url))

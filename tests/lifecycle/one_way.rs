@@ -123,6 +123,25 @@ fn a_force_ends_no_calling_majority_whose_urls_lead_to_one_member() {
     }
 }
 
+/// A real member keeps opening streams while it is in doubt.
+#[test]
+fn a_force_goes_ahead_beside_a_caller_that_answers_in_doubt() {
+    let mut world = grown(empty((3, 3, false)));
+    world.stop_all();
+    apply(&mut world, Action::Force, 0);
+    apply(&mut world, Action::Start, 1);
+    apply(&mut world, Action::Stop, 0);
+    assert!(world.lifecycle(1).doubt().is_some());
+
+    world.machines[2].flags.force = true;
+    world.launch(2);
+    let Identity { cluster_id, member_id, .. } = world.data_mut(1).identity;
+    let sender = Some((member_id, world.lifecycle(1).lineage().clone()));
+    world.deliver(2, Event::Called(cluster_id, url(1), sender));
+    world.settle();
+    assert!(world.serves(2), "rule 4");
+}
+
 /// The member has moved since, and an older copy of its disk runs at its listed URL.
 #[test]
 fn a_copy_of_a_caller_does_not_answer_for_it() {
