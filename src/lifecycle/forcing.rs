@@ -150,12 +150,14 @@ fn is_self(report: &Report, own: &Report) -> bool {
 /// Returns whether the member `id`, which has called from `url`, has answered there or at another of its
 /// URLs. The id alone does not tell it from a copy of its disk, nor the URL from another member.
 fn has_answered(id: u64, url: &str, own: &Report, survey: &Survey) -> bool {
-    let is_caller = |peer: &Report| {
-        let has_ids = peer.hello.cluster_id == own.hello.cluster_id && peer.hello.member_id == id;
-        has_ids && !is_self(peer, own)
+    let has_ids = |peer: &&Report| {
+        peer.hello.cluster_id == own.hello.cluster_id && peer.hello.member_id == id
     };
-    survey.running_at(url).is_some_and(is_caller)
-        || survey.side_of(own).any(|peer| is_caller(peer) && peer.has_own_url(url))
+    // A member in doubt has withdrawn, but still calls.
+    let is_there = survey.running_at(url).filter(has_ids).is_some_and(|peer| !is_self(peer, own));
+    // A copy that awaits its own force lists the same URLs, and has withdrawn.
+    let mut elsewhere = survey.side_of(own).filter(has_ids).filter(|peer| !peer.has_withdrawn());
+    is_there || elsewhere.any(|peer| peer.has_own_url(url))
 }
 
 /// Returns the members after a force: only this one, as a voter. `peer_url` is its URL if its log

@@ -200,6 +200,16 @@ fn a_force_notes_a_bounded_number_of_calling_allies() {
 
 #[test]
 fn a_force_goes_ahead_beside_a_minority_that_answers_at_another_of_its_urls() {
+    assert!(force_beside_answer_at_other_url(false).serves(0), "rule 4");
+}
+
+#[test]
+fn a_copy_that_awaits_its_force_does_not_answer_for_a_caller() {
+    assert!(force_beside_answer_at_other_url(true).machines[0].process.is_none(), "rule 2");
+}
+
+/// Forces machine 0 after a call from a blocked URL, which machine 1 lists as its second one.
+fn force_beside_answer_at_other_url(is_forced_too: bool) -> World {
     let blocked_url = "http://1:2";
     let mut world = grown(empty((3, 3, false)));
     assert!(world.commit(0, |members| {
@@ -213,6 +223,10 @@ fn a_force_goes_ahead_beside_a_minority_that_answers_at_another_of_its_urls() {
     let Identity { cluster_id, member_id, .. } = world.data_mut(1).identity;
     let sender = Some((member_id, world.lifecycle(1).lineage().clone()));
     world.deliver(0, Event::Called(cluster_id, blocked_url.to_owned(), sender));
+    if is_forced_too {
+        world.machines[1].flags.force = true;
+        world.launch(1);
+    }
     world.deliver(0, Event::CallersAwaited);
 
     let mut survey = Survey::default();
@@ -220,7 +234,7 @@ fn a_force_goes_ahead_beside_a_minority_that_answers_at_another_of_its_urls() {
     survey.add(blocked_url.to_owned(), Err(failure));
     (0..3).for_each(|at| world.ask(0, url(at), &mut survey));
     world.deliver(0, Event::Surveyed(survey));
-    assert!(world.serves(0), "rule 4");
+    world
 }
 
 #[test]
