@@ -9,7 +9,9 @@
 
 use std::collections::BTreeSet;
 
-use super::{Effect, Forks, Lifecycle, Mark, Presence, Report, Survey, advice, entries};
+use super::{
+    Effect, Forks, Lifecycle, Mark, Presence, Report, Survey, Unanswered, advice, entries,
+};
 use crate::{
     error::Fatal,
     machine,
@@ -24,6 +26,17 @@ impl Lifecycle {
         let is_interrupted = self.marks.contains(&Mark::Forcing) && !mutant!(AbandonForce);
         let is_asked = self.options.force && self.replicated.is_some() && !self.runs;
         is_asked && (!is_alone || is_interrupted)
+    }
+
+    /// Returns whether an answer shows no other process at a peer's URL. A wrong name may lead a member
+    /// that awaits its force to itself.
+    pub fn shows_no_peer(&self, url: &str, answer: &Result<Report, Unanswered>) -> bool {
+        match answer {
+            Ok(report) => {
+                is_self(report, &self.own_report()) && self.own_urls().iter().all(|own| own != url)
+            }
+            Err(failure) => failure.presence == Presence::Absent,
+        }
     }
 
     /// Returns whether this member claims the turn to force. That changes only between its surveys.

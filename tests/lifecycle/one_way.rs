@@ -123,6 +123,18 @@ fn a_force_ends_no_calling_majority_whose_urls_lead_to_one_member() {
     }
 }
 
+#[test]
+fn a_force_keeps_asking_a_url_that_leads_to_itself() {
+    let mut world = grown(empty((3, 3, false)));
+    world.machines[0].flags.force = true;
+    world.launch(0);
+    let own = Ok(Report::new(world.lifecycle(0).hello(), None));
+    let peer = Ok(Report::new(world.lifecycle(1).hello(), None));
+    assert!(world.lifecycle(0).shows_no_peer(&url(1), &own));
+    assert!(!world.lifecycle(0).shows_no_peer(&url(0), &own));
+    assert!(!world.lifecycle(0).shows_no_peer(&url(1), &peer));
+}
+
 /// A real member keeps opening streams while it is in doubt.
 #[test]
 fn a_force_goes_ahead_beside_a_caller_that_answers_in_doubt() {

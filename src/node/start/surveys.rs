@@ -189,7 +189,7 @@ impl Surveyor {
         let deadline = Instant::now() + time_limit;
         let asks_again = self.parts.lifecycle.ask(Lifecycle::needs_force);
         let is_absent = |answer: &Result<Report, Unanswered>| {
-            answer.as_ref().is_err_and(|failure| failure.presence == Presence::Absent)
+            self.parts.lifecycle.ask(|lifecycle| lifecycle.shows_no_peer(url, answer))
         };
         let first = self.ask_for_report(url, time_limit).await;
         while asks_again && is_absent(&first) && Instant::now() + FORMING_PAUSE < deadline {
