@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use metastore::{
     lifecycle::{Event, Presence, Report, Survey, Unanswered},
-    proto::{FoundingHello, Identity},
+    proto::FoundingHello,
 };
 
 use super::{
@@ -113,8 +113,7 @@ fn a_force_ends_no_calling_majority_whose_urls_lead_to_one_member() {
         world.launch(0);
         let mut survey = Survey::default();
         for peer in [1, 2] {
-            let own_id = world.data_mut(0).identity.member_id;
-            world.open_stream(peer, 0, own_id);
+            world.announce_stream(peer, 0, url(peer));
             survey.add(url(peer), Ok(Report::new(world.lifecycle(answerer).hello(), None)));
         }
         world.deliver(0, Event::CallersAwaited);
@@ -147,9 +146,7 @@ fn a_force_goes_ahead_beside_a_caller_that_answers_in_doubt() {
 
     world.machines[2].flags.force = true;
     world.launch(2);
-    let Identity { cluster_id, member_id, .. } = world.data_mut(1).identity;
-    let sender = Some((member_id, world.lifecycle(1).lineage().clone()));
-    world.deliver(2, Event::Called(cluster_id, url(1), sender));
+    world.announce_stream(1, 2, url(1));
     world.settle();
     assert!(world.serves(2), "rule 4");
 }
@@ -161,12 +158,9 @@ fn a_copy_of_a_caller_does_not_answer_for_it() {
     [0, 2].into_iter().for_each(|at| apply(&mut world, Action::Stop, at));
     world.machines[0].flags.force = true;
     world.launch(0);
-    let Identity { cluster_id, member_id, .. } = world.data_mut(1).identity;
-    let sender = Some((member_id, world.lifecycle(1).lineage().clone()));
     let moved_url = "http://1:2".to_owned();
-    for caller_url in [url(1), moved_url.clone()] {
-        world.deliver(0, Event::Called(cluster_id, caller_url, sender.clone()));
-    }
+    world.announce_stream(1, 0, url(1));
+    world.announce_stream(1, 0, moved_url.clone());
     world.deliver(0, Event::CallersAwaited);
 
     let mut survey = Survey::default();
@@ -232,9 +226,7 @@ fn force_beside_answer_at_other_url(is_forced_too: bool) -> World {
     [0, 2].into_iter().for_each(|at| apply(&mut world, Action::Stop, at));
     world.machines[0].flags.force = true;
     world.launch(0);
-    let Identity { cluster_id, member_id, .. } = world.data_mut(1).identity;
-    let sender = Some((member_id, world.lifecycle(1).lineage().clone()));
-    world.deliver(0, Event::Called(cluster_id, blocked_url.to_owned(), sender));
+    world.announce_stream(1, 0, blocked_url.to_owned());
     if is_forced_too {
         world.machines[1].flags.force = true;
         world.launch(1);

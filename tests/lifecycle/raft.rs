@@ -13,6 +13,13 @@ use super::{
 };
 
 impl World {
+    /// Shows a process the call with which a member opens a stream, and the URL that it announces.
+    pub fn announce_stream(&mut self, from: usize, to: usize, peer_url: String) {
+        let identity = self.data_mut(from).identity;
+        let sender = (identity.member_id, self.lifecycle(from).lineage().clone());
+        self.deliver(to, Event::Called(identity.cluster_id, peer_url, Some(sender)));
+    }
+
     /// Opens a stream as the peer port does. Returns whether the member `id` reads it.
     pub fn open_stream(&mut self, from: usize, to: usize, id: u64) -> bool {
         if !self.reaches(from, to) || !self.takes_part(from) {
@@ -20,9 +27,7 @@ impl World {
         }
         let sender = self.data(from).expect("a member").clone();
         let lineage = self.lifecycle(from).lineage().clone();
-        let presented = Some((sender.identity.member_id, lineage.clone()));
-        let call = Event::Called(sender.identity.cluster_id, url(from), presented);
-        self.deliver(to, call);
+        self.announce_stream(from, to, url(from));
         let Some(receiver) = self.data(to).filter(|_| self.takes_part(to)) else { return false };
         if (receiver.identity.cluster_id, receiver.identity.member_id)
             != (sender.identity.cluster_id, id)

@@ -442,6 +442,19 @@ pub fn with_hosts(node: &mut Node, dir: &Path, lines: &str) -> Option<PathBuf> {
     Some(hosts)
 }
 
+/// Gives members 1 to 3 a list of peer URLs, and each its own hosts file as [`with_hosts`] does.
+/// Returns the paths of those files.
+pub fn with_named_peers(cluster: &mut Cluster, list: &str, lines: &str) -> Option<Vec<PathBuf>> {
+    let dir = cluster.dir().to_owned();
+    let mut hosts_files = Vec::new();
+    for id in 1..=3 {
+        let node = cluster.node_mut(id);
+        node.set("--cluster", list);
+        hosts_files.push(with_hosts(node, &dir, lines)?);
+    }
+    Some(hosts_files)
+}
+
 #[tokio::test]
 async fn member_waits_until_its_own_host_name_resolves() {
     let home = Cluster::new(0);

@@ -7,7 +7,7 @@ use metastore::version::PROTOCOL;
 use tokio::net::TcpListener;
 
 use crate::cluster::{
-    addresses::with_hosts,
+    addresses::{with_hosts, with_named_peers},
     process::{Cluster, DEADLINE, Node, eventually},
 };
 
@@ -56,18 +56,10 @@ async fn a_force_waits_for_a_slow_peer_also_if_its_own_host_name_resolves_late()
 #[tokio::test]
 async fn a_force_is_refused_beside_callers_whose_names_do_not_resolve() {
     let mut cluster = Cluster::new(3);
-    let dir = cluster.dir().to_owned();
     let url = |id| format!("http://store-{id}:{}", cluster.node(id).peer_port);
     let list = [1, 2, 3].map(url).join(",");
-    let mut hosts = Vec::new();
-    for id in 1..=3 {
-        let node = cluster.node_mut(id);
-        node.set("--cluster", list.clone());
-        let Some(file) = with_hosts(node, &dir, "127.0.0.1 store-1 store-2 store-3\n") else {
-            return;
-        };
-        hosts.push(file);
-    }
+    let names = "127.0.0.1 store-1 store-2 store-3\n";
+    let Some(hosts) = with_named_peers(&mut cluster, &list, names) else { return };
     cluster.start_all().await;
     cluster.node_mut(1).stop().await;
     cluster.http(2).put("key", "missed by member 1").await;
@@ -141,18 +133,11 @@ async fn last_term_shows_the_newer_data_of_two_members_in_the_same_term() {
 #[tokio::test]
 async fn a_force_is_refused_beside_callers_whose_names_lead_to_the_forced_member() {
     let mut cluster = Cluster::new(3);
-    let dir = cluster.dir().to_owned();
     // Members share a port, so each needs its own address.
     let port = cluster.node(1).peer_port;
     let list = [1, 2, 3].map(|id| format!("http://store-{id}:{port}")).join(",");
     let names = "127.0.0.1 store-1\n127.61.0.2 store-2\n127.61.0.3 store-3\n";
-    let mut hosts = Vec::new();
-    for id in 1..=3 {
-        let node = cluster.node_mut(id);
-        node.set("--cluster", list.clone());
-        let Some(file) = with_hosts(node, &dir, names) else { return };
-        hosts.push(file);
-    }
+    let Some(hosts) = with_named_peers(&mut cluster, &list, names) else { return };
     cluster.start_all().await;
     cluster.node_mut(1).stop().await;
 

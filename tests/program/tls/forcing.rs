@@ -9,7 +9,7 @@ use super::{
     peers::{certified_cluster, certify, list},
     process::Cluster,
 };
-use crate::cluster::{addresses::with_hosts, forcing::assert_force_is_refused};
+use crate::cluster::{addresses::with_named_peers, forcing::assert_force_is_refused};
 
 /// Starts member 3 with the flag, which it must refuse because of this failure.
 async fn force_in_vain(cluster: &mut Cluster, failure: &str) {
@@ -85,18 +85,14 @@ async fn a_member_on_the_port_of_a_dead_peer_does_not_prevent_its_own_force() {
 /// hosts file of member 3, or `None` if members cannot have host names of their own here.
 async fn cluster_with_host_names() -> Option<(Cluster, PathBuf)> {
     let mut cluster = Cluster::new(3);
-    let dir = cluster.dir().to_owned();
-    let authority = Authority::new(&dir, "ca");
+    let authority = Authority::new(cluster.dir(), "ca");
     let host = |id| SanType::DnsName(format!("store-{id}").try_into().expect("a host name"));
     let files = authority.issue("store", |it| it.subject_alt_names = [1, 2, 3].map(host).into());
     let url = |id| format!("https://store-{id}:{}", cluster.node(id).peer_port);
     let list = [1, 2, 3].map(url).join(",");
-    let mut hosts = PathBuf::new();
-    for id in 1..=3 {
-        certify(&mut cluster, id, &authority, &files);
-        cluster.node_mut(id).set("--cluster", list.clone());
-        hosts = with_hosts(cluster.node_mut(id), &dir, "127.0.0.1 store-1 store-2 store-3\n")?;
-    }
+    (1..=3).for_each(|id| certify(&mut cluster, id, &authority, &files));
+    let hosts =
+        with_named_peers(&mut cluster, &list, "127.0.0.1 store-1 store-2 store-3\n")?.pop()?;
     cluster.start_all().await;
     Some((cluster, hosts))
 }

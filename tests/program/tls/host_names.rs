@@ -10,7 +10,7 @@ use super::{
     peers::certify,
     process::{Cluster, eventually},
 };
-use crate::cluster::addresses::with_hosts;
+use crate::cluster::addresses::{with_hosts, with_named_peers};
 
 const HOSTS: &str = "127.0.0.1 localhost store-1 store-2 store-3\n";
 
@@ -26,16 +26,11 @@ impl Outage {
     /// Returns `None` if members cannot have host names of their own here.
     async fn begin() -> Option<Self> {
         let mut cluster = Cluster::new(3);
-        let dir = cluster.dir().to_owned();
-        let authority = Authority::new(&dir, "ca");
+        let authority = Authority::new(cluster.dir(), "ca");
         let url = |id| format!("https://store-{id}:{}", cluster.node(id).peer_port);
         let list = [1, 2, 3].map(url).join(",");
-        let mut hosts_files = Vec::new();
-        for id in 1..=3 {
-            certify(&mut cluster, id, &authority, &issue(&authority, id));
-            cluster.node_mut(id).set("--cluster", list.clone());
-            hosts_files.push(with_hosts(cluster.node_mut(id), &dir, HOSTS)?);
-        }
+        (1..=3).for_each(|id| certify(&mut cluster, id, &authority, &issue(&authority, id)));
+        let hosts_files = with_named_peers(&mut cluster, &list, HOSTS)?;
         cluster.start_all().await;
         for id in 1..=3 {
             let is_connected = async || (streams_opened(&cluster, id) >= 4).then_some(());
