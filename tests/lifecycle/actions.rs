@@ -156,6 +156,10 @@ impl World {
                     self.start(at);
                 }
                 self.survey(at);
+                // The other members open their streams when they try to commit.
+                if !self.takes_part(at) {
+                    self.open_streams(at);
+                }
             }
             self.all().any(|at| self.write_through(at));
             if self.is_calm() {

@@ -228,9 +228,18 @@ fn a_late_founder_between_two_sides_follows_the_one_that_is_left() {
     // The late founder opens no stream before the wiped one and the one with the writes meet.
     assert!(world.act(Action::Stop, 0) && world.act(Action::Start, 2));
     assert!(world.act(Action::Wipe, 1) && world.act(Action::Start, 0));
-    world.settle();
+    world.all().for_each(|at| world.survey(at));
     assert!(world.all().all(|at| !world.serves(at)));
     assert!(world.lifecycle(0).doubt().is_some() && world.lifecycle(1).doubt().is_some());
+
+    // While both run, the first stream decides, although its sender is in doubt.
+    for (first, second) in [(0, 1), (1, 0)] {
+        let mut world = world.clone();
+        world.open_streams(first);
+        world.settle();
+        world.check();
+        assert!(world.serves(first) && world.lifecycle(second).doubt().is_some());
+    }
 
     assert!(world.act(Action::Stop, 1));
     world.settle();

@@ -20,9 +20,19 @@ impl World {
         self.deliver(to, Event::Called(identity.cluster_id, peer_url, Some(sender)));
     }
 
-    /// Opens a stream as the peer port does. Returns whether the member `id` reads it.
+    /// Lets a member open a stream to each peer that it lists.
+    pub fn open_streams(&mut self, from: usize) {
+        for to in self.all().filter(|to| *to != from) {
+            if let Some(id) = self.listed_by(from, to) {
+                self.open_stream(from, to, id);
+            }
+        }
+    }
+
+    /// Opens a stream as the peer port does. Returns whether the member `id` reads it. A member in doubt
+    /// reads none, but still opens them.
     pub fn open_stream(&mut self, from: usize, to: usize, id: u64) -> bool {
-        if !self.reaches(from, to) || !self.takes_part(from) {
+        if !self.reaches(from, to) || !self.runs_raft(from) {
             return false;
         }
         let sender = self.data(from).expect("a member").clone();

@@ -262,13 +262,18 @@ impl World {
     /// Returns whether a process keeps calling a machine that cannot confirm its address.
     pub fn calls_unproven(&self, from: usize, to: usize) -> bool {
         let lacks_dns = self.partition == Partition::Dns && self.machines[to].is_cut_off;
-        let calls = self.takes_part(from) && self.listed_by(from, to).is_some();
+        let calls = self.runs_raft(from) && self.listed_by(from, to).is_some();
         lacks_dns && !self.machines[from].is_cut_off && calls
     }
 
     fn reaches_etcd(&self, from: usize, to: usize) -> bool {
         let etcd = &self.machines[to];
         etcd.runs_etcd && etcd.is_cut_off == self.machines[from].is_cut_off
+    }
+
+    /// Returns whether raft runs on a machine, even if it is suspended.
+    pub fn runs_raft(&self, at: usize) -> bool {
+        self.machines[at].process.as_ref().is_some_and(|process| process.runs)
     }
 
     /// Returns whether raft runs on a machine, and is not suspended.
