@@ -70,6 +70,14 @@ impl Lifecycle {
     /// Returns why the force must not go ahead, if a member of this side may run where it cannot be asked.
     /// One such process is enough: it may have a quorum with members that were added since.
     fn hidden_member(&self, own: &Report, survey: &Survey) -> Option<Fatal> {
+        // A refusal comes first, because it names the cause even if that process has called too.
+        let peer_urls = self.present_peer_urls(own, survey);
+        let mut refused = survey.unanswered().filter(|(_, failure)| {
+            failure.presence != Presence::Absent && !mutant!(ForceBesideHiddenMember)
+        });
+        if let Some((url, failure)) = refused.find(|(url, _)| peer_urls.contains(*url)) {
+            return Some(advice::force_beside_hidden_member(url, &failure.why));
+        }
         // A firewall or a lookup may fail in one direction, and a wrong name may lead to another member.
         // A rival's call does not count, because a force must be able to correct a mistaken one.
         let mut allies = self.calling_allies.iter().filter(|_| !mutant!(ForceBesideCaller));
@@ -77,16 +85,9 @@ impl Lifecycle {
             return Some(advice::force_beside_caller(*id, url, survey.why_missed_at(url)));
         }
         // This caller could not show its side. It need not be at a listed URL, nor have a listed name.
-        let unproven = survey.unproven_caller.as_ref();
-        if let Some(caller) = unproven.filter(|_| !mutant!(ForceBesideUnprovenCaller)) {
-            return Some(advice::force_beside_unproven_caller(caller));
-        }
-        let peer_urls = self.present_peer_urls(own, survey);
-        let mut silent = survey.unanswered().filter(|(url, _)| peer_urls.contains(*url));
-        let (url, failure) = silent.find(|(_, failure)| {
-            failure.presence != Presence::Absent && !mutant!(ForceBesideHiddenMember)
-        })?;
-        Some(advice::force_beside_hidden_member(url, &failure.why))
+        let unproven = survey.unproven_caller.as_deref();
+        let unproven = unproven.filter(|_| !mutant!(ForceBesideUnprovenCaller));
+        unproven.map(advice::force_beside_unproven_caller)
     }
 
     /// Returns a warning for each peer that the force takes for stopped.

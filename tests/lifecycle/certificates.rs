@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use metastore::lifecycle::{Event, Presence, Survey, Unanswered};
+use metastore::lifecycle::{Effect, Event, Presence, Survey, Unanswered};
 
 use super::{
     SHAPES, Shape,
@@ -136,6 +136,24 @@ fn a_force_ends_no_hidden_majority_that_only_calls() {
         world.settle();
         assert!((2..5).all(|at| world.serves(at)), "rule 2, unanimous: {is_unanimous}");
     }
+}
+
+#[test]
+fn a_force_blames_the_certificates_for_a_caller_that_refuses_its_own() {
+    let mut world = grown(with_certificates((3, 3, false)));
+    apply(&mut world, Action::Stop, 0);
+    apply(&mut world, Action::Cut, 0);
+    world.machines[0].flags.force = true;
+    world.launch(0);
+    world.announce_stream(1, 0, url(1));
+    world.deliver(0, Event::CallersAwaited);
+
+    let mut survey = Survey::default();
+    (0..3).for_each(|at| world.ask(0, url(at), &mut survey));
+    let mut effects = Vec::new();
+    world.lifecycle(0).handle(Event::Surveyed(survey), &mut effects);
+    let [Effect::Refuse(refusal)] = &effects[..] else { panic!("no refusal: {effects:?}") };
+    assert!(refusal.to_string().contains("correct the peer certificates"), "{refusal}");
 }
 
 #[test]
