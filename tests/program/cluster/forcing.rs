@@ -4,26 +4,37 @@ use std::{fs, time::Duration};
 
 use axum::Router;
 use metastore::version::PROTOCOL;
-use tokio::net::TcpListener;
+use tokio::{
+    io::copy_bidirectional,
+    net::{TcpListener, TcpStream},
+};
 
 use crate::cluster::{
     addresses::{with_hosts, with_named_peers},
     process::{Cluster, DEADLINE, Node, eventually},
 };
 
-/// Serves a peer without a common protocol at a URL. It closes its first `lost_calls` connections.
-pub async fn serve_newer_peer(url: &str, answer_delay: Duration, lost_calls: usize) {
+/// Returns the routes of a peer without a common protocol.
+fn newer_peer(answer_delay: Duration) -> Router {
     let protocol = [("x-metastore-protocol", (PROTOCOL.newest() + 1).to_string())];
-    let newer_peer = Router::new().fallback(async move || {
+    Router::new().fallback(async move || {
         tokio::time::sleep(answer_delay).await;
         protocol
-    });
-    let listener = TcpListener::bind(url.replace("http://", "")).await.expect("a free port");
+    })
+}
+
+async fn listen_at(url: &str) -> TcpListener {
+    TcpListener::bind(url.replace("http://", "")).await.expect("a free port")
+}
+
+/// Serves a peer without a common protocol at a URL. It closes its first `lost_calls` connections.
+pub async fn serve_newer_peer(url: &str, answer_delay: Duration, lost_calls: usize) {
+    let listener = listen_at(url).await;
     tokio::spawn(async move {
         for _ in 0..lost_calls {
             drop(listener.accept().await?);
         }
-        axum::serve(listener, newer_peer).await
+        axum::serve(listener, newer_peer(answer_delay)).await
     });
 }
 
@@ -149,4 +160,42 @@ async fn a_force_is_refused_beside_callers_whose_names_lead_to_the_forced_member
     node.spawn();
     assert_force_is_refused(node, "that URL leads to this member").await;
     cluster.http(2).put("key", "the majority goes on").await;
+}
+
+#[tokio::test]
+async fn a_force_asks_again_at_a_url_that_first_leads_to_the_forced_member() {
+    let mut cluster = Cluster::start(2).await;
+    (1..=2).for_each(|id| cluster.node_mut(id).kill());
+    let listener = listen_at(&cluster.node(2).peer_url()).await;
+    let forced_port = cluster.node(1).peer_port;
+    tokio::spawn(async move {
+        // A start also asks once before it listens.
+        while let Ok((mut misled, _)) = listener.accept().await {
+            if let Ok(mut forced) = TcpStream::connect(("127.0.0.1", forced_port)).await {
+                tokio::spawn(async move { copy_bidirectional(&mut misled, &mut forced).await });
+                break;
+            }
+        }
+        axum::serve(listener, newer_peer(Duration::ZERO)).await
+    });
+    let node = cluster.node_mut(1);
+    node.set("--force-new-cluster", "true");
+    // Leaves a busy machine enough time for a second question.
+    node.set("--election-timeout", "3s");
+    node.spawn();
+    assert_force_is_refused(node, "cannot be asked").await;
+}
+
+#[tokio::test]
+async fn a_force_reports_the_first_failure_of_a_silent_peer() {
+    let mut cluster = Cluster::start(2).await;
+    (1..=2).for_each(|id| cluster.node_mut(id).kill());
+    // The peer closes the first connections, and every later question runs out of time.
+    serve_newer_peer(&cluster.node(2).peer_url(), DEADLINE, 3).await;
+    let node = cluster.node_mut(1);
+    node.set("--force-new-cluster", "true");
+    node.start().await;
+    let log = node.log();
+    let warning = log.lines().find(|line| line.contains("member 2 as stopped")).expect("a warning");
+    assert!(warning.contains("error sending request"), "{warning}");
 }

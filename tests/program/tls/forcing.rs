@@ -5,7 +5,7 @@ use std::{fs, path::PathBuf};
 use rcgen::SanType;
 
 use super::{
-    authority::{Authority, expired},
+    authority::{Authority, Files, expired, numbered},
     peers::{certified_cluster, certify, list},
     process::Cluster,
 };
@@ -81,25 +81,33 @@ async fn a_member_on_the_port_of_a_dead_peer_does_not_prevent_its_own_force() {
     }
 }
 
-/// Starts three members that share a certificate with only their host names. Returns them with the
-/// hosts file of member 3, or `None` if members cannot have host names of their own here.
-async fn cluster_with_host_names() -> Option<(Cluster, PathBuf)> {
+/// Issues a certificate with this serial number, and with only the host names of three members.
+fn issue_for_hosts(authority: &Authority, serial: u8) -> Files {
+    let host = |id| SanType::DnsName(format!("store-{id}").try_into().expect("a host name"));
+    authority.issue(&format!("store-{serial}"), |params| {
+        params.subject_alt_names = [1, 2, 3].map(host).into();
+        numbered(serial)(params);
+    })
+}
+
+/// Starts three members that share the certificate 7. Returns them with their authority and the hosts file
+/// of member 3, or `None` if members cannot have host names of their own here.
+async fn cluster_with_host_names() -> Option<(Cluster, Authority, PathBuf)> {
     let mut cluster = Cluster::new(3);
     let authority = Authority::new(cluster.dir(), "ca");
-    let host = |id| SanType::DnsName(format!("store-{id}").try_into().expect("a host name"));
-    let files = authority.issue("store", |it| it.subject_alt_names = [1, 2, 3].map(host).into());
+    let files = issue_for_hosts(&authority, 7);
     let url = |id| format!("https://store-{id}:{}", cluster.node(id).peer_port);
     let list = [1, 2, 3].map(url).join(",");
     (1..=3).for_each(|id| certify(&mut cluster, id, &authority, &files));
     let hosts =
         with_named_peers(&mut cluster, &list, "127.0.0.1 store-1 store-2 store-3\n")?.pop()?;
     cluster.start_all().await;
-    Some((cluster, hosts))
+    Some((cluster, authority, hosts))
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_force_is_refused_beside_callers_whose_addresses_dns_does_not_confirm() {
-    let Some((mut cluster, hosts)) = cluster_with_host_names().await else { return };
+    let Some((mut cluster, _, hosts)) = cluster_with_host_names().await else { return };
     cluster.node_mut(3).stop().await;
     cluster.http(1).put("key", "missed by member 3").await;
 
@@ -118,4 +126,21 @@ async fn a_force_is_refused_beside_callers_whose_addresses_dns_does_not_confirm(
     cluster.node_mut(3).start().await;
     cluster.http(3).put("key", "forced").await;
     cluster.node(3).wait_log("does not match any of DNSNames").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_caller_with_a_revoked_certificate_prevents_no_force() {
+    let Some((mut cluster, authority, hosts)) = cluster_with_host_names().await else { return };
+    (2..=3).for_each(|id| cluster.node_mut(id).kill());
+
+    // The address of member 1 would not be confirmed either.
+    fs::write(&hosts, "127.0.0.2 store-3\n").expect("take the names of the peers away");
+    certify(&mut cluster, 3, &authority, &issue_for_hosts(&authority, 3));
+    let node = cluster.node_mut(3);
+    node.set("--peer-crl-file", authority.revoke(&[7], false));
+    node.set("--peer-host", "0.0.0.0");
+    node.set("--force-new-cluster", "true");
+    node.start().await;
+    node.wait_log("certificate serial 7 revoked").await;
+    cluster.http(3).put("key", "forced").await;
 }
