@@ -31,6 +31,7 @@ pub use memory::{MIN_MEMORY_BYTES, Memory, Shares};
 pub use metastore_client::quantity::{
     parse_count, parse_duration, parse_length, parse_port_number, parse_size,
 };
+pub(crate) use place::has_cluster;
 pub use place::{
     MEMBER, check_path, member_data, printable, resolve_data_dir, stored_members,
     without_missing_dirs,
@@ -298,9 +299,9 @@ impl Config {
         Ok(())
     }
 
-    /// Returns whether this member has stored data before. If so, the members and its own URL come
-    /// from its data, and the options for them have no effect.
+    /// Returns whether this member has founded or joined a cluster. If so, the members and its own URL
+    /// come from its data, and the options for them have no effect. Until then each start is a first one.
     pub fn has_data(&self) -> bool {
-        self.node_dir().join("raft").exists()
+        has_cluster(&self.node_dir())
     }
 }

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use crate::{
-    config::{Config, MEMBER},
+    config::{Config, MEMBER, has_cluster},
     error::Fatal,
     node::{MemberDir, check_not_restoring, replacement, stored_member_id},
     snapshot::EtcdDir,
@@ -17,8 +17,9 @@ pub(super) fn find_member(config: &mut Config) -> Result<(), Fatal> {
     let numbered = config.data_dir.join(config.id.to_string());
     let dir = MemberDir::new(&config.data_dir)?;
     let nested = MemberDir::new(&numbered)?;
+    let has_own_data = is_part_of_database(&numbered.join(RAFT)) && has_cluster(&numbered);
     // With data in both places, `settle` refuses the start.
-    if is_part_of_database(&numbered.join(RAFT)) && !dir.has_arrived() && !nested.has_arrived() {
+    if has_own_data && !dir.has_arrived() && !nested.has_arrived() {
         return Ok(());
     }
     // Beside `member`, the earlier layout in `{data-dir}/{id}` may be a copy, which must not move.
@@ -33,13 +34,14 @@ pub(super) fn find_member(config: &mut Config) -> Result<(), Fatal> {
         };
     }
     // A member that joins, or shares the directory with others, is not that etcd's successor.
-    if dir.has_etcd_data() && (dir.has_etcd_member() || !(config.join || dir.has_own_data())) {
+    if dir.has_etcd_data() && (dir.has_etcd_member() || !(config.join || dir.has_own_cluster())) {
         let restored = open_restored(&config.data_dir, None)?;
         check_names_no_cluster(config)?;
         restored.convert()?;
     }
     if !dir.has_etcd_member() {
         if !config.join {
+            dir.check_outside_etcd()?;
             dir.check_visible()?;
             nested.check_visible()?;
             if nested.has_etcd_data() {

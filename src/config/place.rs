@@ -180,15 +180,27 @@ impl Config {
     }
 }
 
-/// Returns whether the directory belongs to a member with data.
+/// Returns whether the directory belongs to a member, which may still wait for its cluster.
 fn has_member(dir: &Path) -> bool {
     dir.join("raft").exists()
+}
+
+/// Returns whether the directory belongs to a member that has founded or joined a cluster, or may do so
+/// but cannot be listed. Any start makes a log, but only those make a state and a watermark.
+pub(crate) fn has_cluster(dir: &Path) -> bool {
+    let is_of_cluster = |entry: fs::DirEntry| {
+        let name = entry.file_name();
+        ["state-", "watermark"].iter().any(|it| name.as_encoded_bytes().starts_with(it.as_bytes()))
+    };
+    // The log may be a link to a disk that is not mounted.
+    dir.join("raft").symlink_metadata().is_ok()
+        && fs::read_dir(dir).map_or(true, |entries| entries.flatten().any(is_of_cluster))
 }
 
 /// Returns the ids of the members with data in a `--data-dir`, sorted.
 pub fn stored_members(dir: &Path) -> Vec<u64> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    let members = entries.filter(|entry| has_member(&entry.path()));
+    let members = entries.filter(|entry| has_cluster(&entry.path()));
     let mut ids: Vec<u64> =
         members.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();
     ids.sort_unstable();

@@ -28,7 +28,11 @@ use std::{
 
 use parking_lot::Mutex;
 
-use super::member_dir::{retry_locked, step::Step};
+use super::member_dir::{
+    readable::{check_mounted, leads_nowhere},
+    retry_locked,
+    step::Step,
+};
 use crate::{
     error::Fatal,
     machine, pinned_dir,
@@ -82,8 +86,9 @@ impl DataDir {
     /// Opens the data directory, and creates it if it is missing.
     ///
     /// # Errors
-    /// When it cannot be created, or its disk has too little free space.
+    /// When it cannot be created, or its disk is not mounted or has too little free space.
     pub fn open(root: PathBuf) -> Result<Self, Fatal> {
+        check_mounted(&root.join(RAFT))?;
         create_directory(&root.join(SNAP)).map_err(|e| {
             Fatal::new(
                 format!("cannot create the data directory {}: {e}", root.display()),
@@ -165,7 +170,9 @@ impl DataDir {
         if dir.is_dir() {
             return Ok(dir);
         }
-        Err(Fatal::corrupt(format!("the state directory {} is missing", dir.display())))
+        // This stays damage, so that a member whose second disk has died can heal itself.
+        let hint = if leads_nowhere(&dir) { " (it is a link: first mount its disk)" } else { "" };
+        Err(Fatal::corrupt(format!("the state directory {} is missing{hint}", dir.display())))
     }
 
     /// Opens the existing state database `name` at start. If it was received as a snapshot and

@@ -20,7 +20,7 @@
 //! | `member/snap/db` | `etcdutl snapshot restore` | converted in `metastore.converting` |
 
 mod numbered;
-mod readable;
+pub(super) mod readable;
 pub(super) mod step;
 #[cfg(test)]
 mod tests;
@@ -43,7 +43,7 @@ use super::{
     start::restored::{check_no_restore, check_not_restoring, create_complete, remove_on_failure},
 };
 use crate::{
-    config::{ClusterEntry, MEMBER, member_data},
+    config::{ClusterEntry, MEMBER, has_cluster, member_data},
     error::Fatal,
     raftlog::{FOUNDING_POSITION, Watermark},
     storage::{
@@ -53,7 +53,7 @@ use crate::{
 };
 
 use numbered::NumberedDir;
-use readable::{check_file_readable, check_log_readable, check_readable};
+use readable::{check_file_readable, check_log_readable, check_mounted, check_readable};
 use step::Step;
 
 /// etcd's database, below `member`. Every version opens it before it reads or creates a log.
@@ -91,10 +91,7 @@ impl MemberDir {
     pub fn new(root: &Path) -> Result<Self, Fatal> {
         for above in [root.to_owned(), root.join("..")] {
             if above.join(ETCD_DATABASE).is_dir() && above.join(WAL_STAND_IN).is_dir() {
-                return Err(Fatal::new(
-                    format!("--data-dir {} is a part of a data directory", root.display()),
-                    "name the directory that contains `member`",
-                ));
+                return Err(inside_member(root));
             }
         }
         Ok(Self { root: root.to_owned() })
@@ -136,12 +133,27 @@ impl MemberDir {
         self.has_arrived() || holds_member(&self.root) || !self.numbered().is_empty()
     }
 
+    /// Like [`has_own_data`](Self::has_own_data), without a `{data-dir}/{id}` that has found no cluster yet.
+    pub(crate) fn has_own_cluster(&self) -> bool {
+        let is_numbered = self.numbered().iter().any(|dir| has_cluster(&dir.path));
+        self.has_arrived() || holds_member(&self.root) || is_numbered
+    }
+
+    /// Checks that this is not the `member` of an etcd or of its restore. Only a founding is refused there,
+    /// because earlier versions have founded clusters in that place.
+    pub(crate) fn check_outside_etcd(&self) -> Result<(), Fatal> {
+        let is_member = self.root.canonicalize().is_ok_and(|root| root.ends_with(MEMBER));
+        let has_database = self.root.join(ETCD_DATABASE).is_file();
+        if is_member && has_database { Err(inside_member(&self.root)) } else { Ok(()) }
+    }
+
     /// Checks that this user can see the data of a member with etcd's command line, or of an etcd. The
     /// other methods take a place that cannot be read for an empty one, so a founding needs this first.
     ///
     /// # Errors
     /// When such a place exists and cannot be read, as after a restore or a start with sudo.
     pub(crate) fn check_visible(&self) -> Result<(), Fatal> {
+        check_mounted(&self.root)?;
         let member = self.member();
         let below = [self.data(), member.join("snap"), member.join("wal")];
         [member].iter().chain(&below).try_for_each(|place| check_readable(place))?;
@@ -152,8 +164,10 @@ impl MemberDir {
     /// Checks that a new store in `member`, empty or restored, would leave no data unserved.
     ///
     /// # Errors
-    /// As [`check_visible`](Self::check_visible), and when a `{data-dir}/{id}` holds data or may do so.
+    /// As [`check_outside_etcd`](Self::check_outside_etcd) and [`check_visible`](Self::check_visible), and
+    /// when a `{data-dir}/{id}` holds data or may do so.
     pub(crate) fn check_founding(&self) -> Result<(), Fatal> {
+        self.check_outside_etcd()?;
         self.check_visible()?;
         let dirs = NumberedDir::list(&self.root);
         dirs.iter().try_for_each(|dir| dir.check_visible().and_then(|()| dir.check_unused()))
@@ -492,6 +506,13 @@ impl MemberDir {
     fn unreadable(&self, cause: io::Error) -> Fatal {
         Fatal::storage(format!("read {}", self.root.display()), cause)
     }
+}
+
+fn inside_member(root: &Path) -> Fatal {
+    Fatal::new(
+        format!("--data-dir {} is a part of a data directory", root.display()),
+        "name the directory that contains `member`",
+    )
 }
 
 fn is_filled(dir: &Path) -> bool {

@@ -29,12 +29,22 @@ pub(super) fn check_file_readable(file: &Path) -> Result<(), Fatal> {
 /// Refuses a directory that cannot be listed or entered, and a link that leads nowhere, as one to a disk
 /// that is not mounted does.
 pub(super) fn check_readable(dir: &Path) -> Result<(), Fatal> {
-    let is_there = dir.is_dir() || (dir.is_symlink() && !dir.exists());
+    let is_there = dir.is_dir() || leads_nowhere(dir);
     // The dot needs the right to enter, which `chmod -R a+r` does not give.
     match fs::read_dir(dir.join(".")) {
         Err(cause) if is_there => Err(hidden(dir, &cause)),
         _ => Ok(()),
     }
+}
+
+/// Refuses a path that goes through a link to a disk that is not mounted. It need not exist.
+pub(in crate::node) fn check_mounted(path: &Path) -> Result<(), Fatal> {
+    path.ancestors().filter(|above| leads_nowhere(above)).try_for_each(check_readable)
+}
+
+/// Returns whether a path is a link whose target is missing.
+pub(in crate::node) fn leads_nowhere(path: &Path) -> bool {
+    path.is_symlink() && !path.exists()
 }
 
 fn hidden(place: &Path, cause: &io::Error) -> Fatal {

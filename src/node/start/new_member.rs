@@ -8,6 +8,7 @@ use crate::{
     config::{parse_cluster, resolve_data_dir},
     error::Fatal,
     node::{MemberDir, create_complete},
+    storage::own_files::holds_member,
 };
 
 /// Peer URL of the member of a rehearsed restore, which never starts.
@@ -60,6 +61,14 @@ impl NewMember {
             let what =
                 format!("{} holds a member that was started as etcd", self.data_dir.display());
             return Err(Fatal::new(what, "name another --data-dir, or move that member away"));
+        }
+        if holds_member(&self.data_dir) {
+            let dir = self.data_dir.display();
+            let what = format!("--data-dir {dir} is the directory of a single member");
+            return Err(Fatal::new(
+                what,
+                "name another, or move that one away and name its parent",
+            ));
         }
         Ok(self.data_dir.join(self.id.to_string()))
     }

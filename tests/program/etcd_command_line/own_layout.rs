@@ -24,6 +24,14 @@ async fn both_refuse(site: &Site, text: &str) {
     site.ends(0, start_own(site, 0, &[&cluster]), 1, text).await;
 }
 
+/// Starts `m0` with `--join` and stops it while it waits, which leaves a log without a cluster.
+async fn join_in_vain(site: &Site) {
+    let cluster = format!("--cluster={},{}", site.peer_url(0), site.peer_url(1));
+    let joiner = start_own(site, 0, &["--join", &cluster]);
+    site.logged(0, "joining: waiting").await;
+    joiner.terminate().await;
+}
+
 /// Returns the value of `key`, once the member is healthy.
 async fn value(site: &Site, member: usize) -> Option<String> {
     wait_for(&site.endpoint(member), "/health").await;
@@ -286,4 +294,67 @@ async fn a_healed_member_moves_into_member_and_its_copy_does_not() {
     let _moved = site.serve(0, &[]).await;
     assert_eq!(value(&site, 0).await.as_deref(), Some("value"));
     assert_eq!(site.members(0).await.len(), 3);
+}
+
+#[tokio::test]
+async fn a_start_that_has_joined_nothing_lifts_no_refusal_of_a_founding() {
+    let site = Site::new();
+    restore_numbered(&site).await;
+    site.tool("mv", "m0.etcd/1 data").expect("keep the restored member");
+    site.snapshot("restore old --data-dir other --id 2").expect("restore another id");
+    join_in_vain(&site).await;
+    let cluster = format!("--cluster={}", site.peer_url(0));
+    let obstacles = [
+        ("ln", "-s ../disk m0.etcd/member", "member", "mount its disk"),
+        ("install", "-D old m0.etcd/member/snap/db", "member", "and of an etcd in"),
+        ("mkdir", "m0.etcd/2.restoring", "2.restoring", "restore is under way"),
+        ("mv", "data m0.etcd/20260131", "20260131", "which this start would not serve"),
+        ("mv", "other/2 m0.etcd", "2", "holds data of member 2"),
+    ];
+    for (tool, line, name, refusal) in obstacles {
+        site.tool(tool, line).expect("make the obstacle");
+        site.ends(0, start_own(&site, 0, &[&cluster]), 1, refusal).await;
+        site.tool("rm", &format!("-r m0.etcd/{name}")).expect("delete the obstacle");
+    }
+
+    // The log of another member that has found no cluster is no obstacle.
+    site.tool("cp", "-a m0.etcd/1 m0.etcd/2").expect("copy the log");
+    let _founder = start_own(&site, 0, &[&cluster]);
+    assert_eq!(value(&site, 0).await, None);
+}
+
+#[tokio::test]
+async fn a_link_to_a_disk_that_is_not_mounted_is_named_at_each_level() {
+    let site = Site::new();
+    restore_numbered(&site).await;
+    let cluster = format!("--cluster={}", site.peer_url(0));
+    let refuse_without_disk = async |name: &str, refusal: &str| {
+        site.tool("mv", &format!("{name} away")).expect("unmount the disk");
+        symlink(site.place.path("disk"), site.place.path(name)).expect("a link");
+        site.ends(0, start_own(&site, 0, &[&cluster]), 1, refusal).await;
+        site.refuses(0, &[], refusal).await;
+        fs::remove_file(site.place.path(name)).expect("delete the link");
+        site.tool("mv", &format!("away {name}")).expect("mount the disk");
+    };
+    refuse_without_disk("m0.etcd/1", "mount its disk").await;
+    site.serve(0, &[]).await.terminate().await;
+    refuse_without_disk("m0.etcd", "mount its disk").await;
+    refuse_without_disk("m0.etcd/member/metastore/raft", "mount its disk").await;
+    refuse_without_disk("m0.etcd/member/metastore/state-1", "mount its disk").await;
+    let _member = site.serve(0, &[]).await;
+    assert_eq!(value(&site, 0).await.as_deref(), Some("old"));
+}
+
+#[tokio::test]
+async fn no_new_store_begins_one_level_too_deep() {
+    let site = Site::new();
+    restore_numbered(&site).await;
+    let refusal = site.snapshot("restore new --data-dir m0.etcd/1").expect_err("a refusal");
+    assert!(refusal.contains("is the directory of a single member"), "{refusal}");
+
+    site.tool("install", "-D new theirs/member/snap/db").expect("the database of an etcd");
+    let remedy = "name the directory that contains `member`";
+    site.refuses(0, &["--data-dir=theirs/member"], remedy).await;
+    site.ends(0, start_as_metastore(&site, &["--data-dir=theirs/member"]), 1, remedy).await;
+    assert_eq!(names(&site.place.path("theirs/member")), ["snap"]);
 }
