@@ -40,7 +40,7 @@ use crate::{
         parse_port_number, parse_size,
     },
     error::Fatal,
-    node::{MemberDir, check_no_restore, replacement},
+    node::{MemberDir, check_no_restore, holds_blank_log, replacement},
     replica::DEFAULT_PRIORITY,
     version::BUILD,
 };
@@ -378,12 +378,14 @@ impl Args {
         let mut config = self.into_config_for_any_member()?;
         stored_member::find_member(&mut config)?;
         let is_replaced = replacement::resume(&mut config)?;
-        if !config.has_data() && !is_replaced {
+        let is_first_start = !config.has_data() || holds_blank_log(&config.node_dir());
+        if is_first_start && !is_replaced {
+            config.check_place()?;
+            // A member that joins founds nothing, and may not know all that share its directory.
             if !config.join {
                 check_no_restore(&config.data_dir)?;
-                MemberDir::new(&config.data_dir)?.check_names(&config.cluster)?;
+                MemberDir::new(&config.data_dir)?.check_unlisted(config.id, &config.cluster)?;
             }
-            config.check_place()?;
             config.check_first_start()?;
         }
         Ok(config)

@@ -31,7 +31,6 @@ pub use memory::{MIN_MEMORY_BYTES, Memory, Shares};
 pub use metastore_client::quantity::{
     parse_count, parse_duration, parse_length, parse_port_number, parse_size,
 };
-pub(crate) use place::has_cluster;
 pub use place::{
     MEMBER, check_path, member_data, printable, resolve_data_dir, stored_members,
     without_missing_dirs,
@@ -299,9 +298,10 @@ impl Config {
         Ok(())
     }
 
-    /// Returns whether this member has founded or joined a cluster. If so, the members and its own URL
-    /// come from its data, and the options for them have no effect. Until then each start is a first one.
+    /// Returns whether this member has stored data before. If so, the members and its own URL come
+    /// from its data, and the options for them have no effect.
     pub fn has_data(&self) -> bool {
-        has_cluster(&self.node_dir())
+        // The log may be a link to a disk that is not mounted.
+        self.node_dir().join("raft").symlink_metadata().is_ok()
     }
 }

@@ -113,8 +113,7 @@ pub(super) fn slip(path: &Path) -> Option<&'static str> {
 }
 
 impl Config {
-    /// Refuses a first start if this member's data are in another directory, or if the data
-    /// directory holds a member that `--cluster` does not list.
+    /// Refuses a first start if this member's data are in another directory.
     ///
     /// # Errors
     /// The error names the directory that holds the data.
@@ -142,20 +141,7 @@ impl Config {
                 format!("an earlier start misread the name: move that directory to {dir}"),
             ));
         }
-        // Members that found a cluster may share a data directory. A joining member may not know
-        // all other members.
-        let is_listed = |id: &u64| self.cluster.iter().any(|entry| entry.id == *id);
-        let stranger = stored_members(&self.data_dir).into_iter().find(|id| !is_listed(id));
-        match stranger {
-            Some(stranger) if !self.join => Err(Fatal::new(
-                format!("{dir} holds data of member {stranger}, not of member {}", self.id),
-                format!(
-                    "start it with --id {stranger}, or give this member another --data-dir; if the two \
-                     share a cluster, list member {stranger} in --cluster; otherwise move that data away"
-                ),
-            )),
-            _ => Ok(()),
-        }
+        Ok(())
     }
 
     fn has_data_in(&self, place: &Path) -> bool {
@@ -180,27 +166,15 @@ impl Config {
     }
 }
 
-/// Returns whether the directory belongs to a member, which may still wait for its cluster.
+/// Returns whether the directory belongs to a member with data.
 fn has_member(dir: &Path) -> bool {
     dir.join("raft").exists()
-}
-
-/// Returns whether the directory belongs to a member that has founded or joined a cluster, or may do so
-/// but cannot be listed. Any start makes a log, but only those make a state and a watermark.
-pub(crate) fn has_cluster(dir: &Path) -> bool {
-    let is_of_cluster = |entry: fs::DirEntry| {
-        let name = entry.file_name();
-        ["state-", "watermark"].iter().any(|it| name.as_encoded_bytes().starts_with(it.as_bytes()))
-    };
-    // The log may be a link to a disk that is not mounted.
-    dir.join("raft").symlink_metadata().is_ok()
-        && fs::read_dir(dir).map_or(true, |entries| entries.flatten().any(is_of_cluster))
 }
 
 /// Returns the ids of the members with data in a `--data-dir`, sorted.
 pub fn stored_members(dir: &Path) -> Vec<u64> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    let members = entries.filter(|entry| has_cluster(&entry.path()));
+    let members = entries.filter(|entry| has_member(&entry.path()));
     let mut ids: Vec<u64> =
         members.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();
     ids.sort_unstable();

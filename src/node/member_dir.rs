@@ -19,6 +19,7 @@
 //! | `{data-dir}/{id}` | metastore's own command line and restore | as a whole |
 //! | `member/snap/db` | `etcdutl snapshot restore` | converted in `metastore.converting` |
 
+pub(super) mod blank;
 mod numbered;
 pub(super) mod readable;
 pub(super) mod step;
@@ -43,7 +44,7 @@ use super::{
     start::restored::{check_no_restore, check_not_restoring, create_complete, remove_on_failure},
 };
 use crate::{
-    config::{ClusterEntry, MEMBER, has_cluster, member_data},
+    config::{ClusterEntry, MEMBER, member_data, stored_members},
     error::Fatal,
     raftlog::{FOUNDING_POSITION, Watermark},
     storage::{
@@ -52,7 +53,8 @@ use crate::{
     },
 };
 
-use numbered::NumberedDir;
+use blank::holds_blank_log;
+use numbered::{NumberedDir, unlisted_member};
 use readable::{check_file_readable, check_log_readable, check_mounted, check_readable};
 use step::Step;
 
@@ -133,9 +135,9 @@ impl MemberDir {
         self.has_arrived() || holds_member(&self.root) || !self.numbered().is_empty()
     }
 
-    /// Like [`has_own_data`](Self::has_own_data), without a `{data-dir}/{id}` that has found no cluster yet.
+    /// Like [`has_own_data`](Self::has_own_data), without a `{data-dir}/{id}` that holds a blank log.
     pub(crate) fn has_own_cluster(&self) -> bool {
-        let is_numbered = self.numbered().iter().any(|dir| has_cluster(&dir.path));
+        let is_numbered = self.numbered().iter().any(|dir| !holds_blank_log(&dir.path));
         self.has_arrived() || holds_member(&self.root) || is_numbered
     }
 
@@ -173,15 +175,27 @@ impl MemberDir {
         dirs.iter().try_for_each(|dir| dir.check_visible().and_then(|()| dir.check_unused()))
     }
 
-    /// Checks that a new store in `{data-dir}/{id}` would leave no data under a wrong name unserved.
+    /// Checks that a new store in `{data-dir}/{id}` would leave no data under another number unserved.
     /// The `listed` members may share the directory, and may be changing their files.
     ///
     /// # Errors
-    /// When there are such data.
-    pub(crate) fn check_names(&self, listed: &[ClusterEntry]) -> Result<(), Fatal> {
+    /// When there are such data, or there may be.
+    pub(crate) fn check_unlisted(&self, id: u64, listed: &[ClusterEntry]) -> Result<(), Fatal> {
         let mut dirs = NumberedDir::list(&self.root);
-        dirs.retain(|dir| !listed.iter().any(|it| dir.is_named_after(it.id)) && !dir.is_member());
-        dirs.iter().try_for_each(NumberedDir::check_unused)
+        dirs.retain(|dir| !listed.iter().any(|it| dir.is_named_after(it.id)));
+        dirs.retain(|dir| !holds_blank_log(&dir.path));
+        for dir in dirs.iter().filter(|dir| !dir.is_member()) {
+            dir.check_visible()?;
+            dir.check_unused()?;
+        }
+        let is_unlisted = |stored: &u64| dirs.iter().any(|dir| dir.is_named_after(*stored));
+        let stranger = stored_members(&self.root).into_iter().find(is_unlisted);
+        stranger.map_or(Ok(()), |stranger| Err(unlisted_member(&self.root, stranger, id)))
+    }
+
+    /// Checks that no `{data-dir}/{id}` would pass for data although it has none.
+    fn check_no_blank_log(&self) -> Result<(), Fatal> {
+        self.numbered().iter().try_for_each(NumberedDir::check_not_blank)
     }
 
     /// Checks that serving `member` would not pass over a `{data-dir}/{id}` without its log. That may
@@ -218,6 +232,7 @@ impl MemberDir {
         if !self.has_etcd_data() || !self.has_own_data() {
             return Ok(());
         }
+        self.check_no_blank_log()?;
         let root = self.root.display();
         let theirs =
             if self.has_arrived() { self.member().join(ETCD_DATABASE) } else { self.member() };
@@ -273,6 +288,7 @@ impl MemberDir {
     /// or when the disk refuses.
     pub fn settle(&self) -> Result<bool, Fatal> {
         self.check_unmixed(false)?;
+        self.check_no_blank_log()?;
         let numbered = self.numbered();
         let steps = self.steps(&numbered)?;
         if steps.is_empty() {
@@ -436,6 +452,7 @@ impl MemberDir {
         if !self.has_own_data() && !self.has_etcd_data() {
             return Ok(());
         }
+        self.check_no_blank_log()?;
         let root = self.root.display();
         let what = format!("the data directory {root} exists already and holds a member");
         let place = if self.has_arrived() { self.member() } else { self.root.clone() };

@@ -6,6 +6,7 @@ use std::{
 };
 
 use super::{
+    blank::holds_blank_log,
     readable::{check_log_readable, check_readable},
     step::Step,
 };
@@ -82,6 +83,18 @@ impl NumberedDir {
         check_log_readable(&self.path)
     }
 
+    /// Checks that it is more than the leftover of a start without a cluster.
+    pub fn check_not_blank(&self) -> Result<(), Fatal> {
+        if !holds_blank_log(&self.path) {
+            return Ok(());
+        }
+        let path = self.path.display();
+        Err(Fatal::new(
+            format!("{path} holds no keys: its member has neither founded nor joined a cluster"),
+            "stop that member if it still runs, and move that directory away",
+        ))
+    }
+
     /// Checks that it holds no data, so that a new store may begin beside it. Nothing tells a copy
     /// from a member that somebody has renamed.
     pub fn check_unused(&self) -> Result<(), Fatal> {
@@ -90,9 +103,7 @@ impl NumberedDir {
         }
         let path = self.path.display();
         let repair = match self.owner().filter(|owner| !self.is_named_after(*owner)) {
-            Some(owner) => {
-                format!("rename it to {}", self.path.with_file_name(owner.to_string()).display())
-            }
+            Some(owner) => advise_renaming(&self.path.with_file_name(owner.to_string())),
             None => format!("put back or mount {path}/{RAFT}"),
         };
         Err(Fatal::new(
@@ -100,4 +111,21 @@ impl NumberedDir {
             format!("if it is a copy, rename it to {path}.copy; otherwise {repair}"),
         ))
     }
+}
+
+/// Returns the advice to give a directory this path. `mv` would put it inside one that exists.
+fn advise_renaming(target: &Path) -> String {
+    let first = if target.exists() { ", after moving the present one away" } else { "" };
+    format!("rename it to {}{first}", target.display())
+}
+
+/// Returns the refusal of a founding as the member `id`, beside a `stranger` that its flags do not list.
+pub(super) fn unlisted_member(root: &Path, stranger: u64, id: u64) -> Fatal {
+    Fatal::new(
+        format!("{} holds data of member {stranger}, not of member {id}", root.display()),
+        format!(
+            "start it with --id {stranger}, or give this member another --data-dir; if the two share \
+             a cluster, list member {stranger} in --cluster; otherwise move that data away"
+        ),
+    )
 }

@@ -249,7 +249,7 @@ fn an_import_or_a_restore_fails_if_a_start_has_made_a_member_meanwhile() {
     let start = |own: &Path| DataDir::open(own.to_owned())?.open_raft().map(drop);
     let numbered = home.path().join("1");
     let refusal = dir.create(|_| start(&numbered)).unwrap_err();
-    assert!(refusal.what.contains("holds a member"), "{refusal}");
+    assert!(refusal.what.contains("1 holds no keys: its member has neither"), "{refusal}");
     assert!(!dir.member().exists());
 
     fs::remove_dir_all(&numbered).unwrap();

@@ -306,9 +306,10 @@ async fn a_start_that_has_joined_nothing_lifts_no_refusal_of_a_founding() {
     let cluster = format!("--cluster={}", site.peer_url(0));
     let obstacles = [
         ("ln", "-s ../disk m0.etcd/member", "member", "mount its disk"),
-        ("install", "-D old m0.etcd/member/snap/db", "member", "and of an etcd in"),
+        ("install", "-D old m0.etcd/member/snap/db", "member", "m0.etcd/1 holds no keys"),
+        ("ln", "-s ../disk m0.etcd/2", "2", "mount its disk"),
         ("mkdir", "m0.etcd/2.restoring", "2.restoring", "restore is under way"),
-        ("mv", "data m0.etcd/20260131", "20260131", "which this start would not serve"),
+        ("mv", "data m0.etcd/20260131", "20260131", "after moving the present one away"),
         ("mv", "other/2 m0.etcd", "2", "holds data of member 2"),
     ];
     for (tool, line, name, refusal) in obstacles {
@@ -317,10 +318,28 @@ async fn a_start_that_has_joined_nothing_lifts_no_refusal_of_a_founding() {
         site.tool("rm", &format!("-r m0.etcd/{name}")).expect("delete the obstacle");
     }
 
-    // The log of another member that has found no cluster is no obstacle.
+    // The log of another member without a cluster is no obstacle.
     site.tool("cp", "-a m0.etcd/1 m0.etcd/2").expect("copy the log");
     let _founder = start_own(&site, 0, &[&cluster]);
     assert_eq!(value(&site, 0).await, None);
+}
+
+#[tokio::test]
+async fn the_log_of_a_start_that_has_joined_nothing_is_not_taken_for_data() {
+    let site = Site::new();
+    restore_numbered(&site).await;
+    site.serve(0, &[]).await.terminate().await;
+    site.tool("mv", "m0.etcd/member away").expect("unmount the member");
+    join_in_vain(&site).await;
+    let refusal = "m0.etcd/1 holds no keys: its member has neither founded nor joined";
+    site.refuses(0, &[], refusal).await;
+    assert!(!site.place.path("m0.etcd/member").exists());
+
+    site.tool("mv", "away m0.etcd/member").expect("mount the member");
+    both_refuse(&site, refusal).await;
+    site.tool("mv", "m0.etcd/1 away").expect("follow the advice");
+    let _member = site.serve(0, &[]).await;
+    assert_eq!(value(&site, 0).await.as_deref(), Some("old"));
 }
 
 #[tokio::test]
