@@ -380,12 +380,11 @@ impl Args {
         let is_replaced = replacement::resume(&mut config)?;
         let is_first_start = !config.has_data() || holds_blank_log(&config.node_dir());
         if is_first_start && !is_replaced {
-            config.check_place()?;
-            // A member that joins founds nothing, and may not know all that share its directory.
             if !config.join {
                 check_no_restore(&config.data_dir)?;
-                MemberDir::new(&config.data_dir)?.check_unlisted(config.id, &config.cluster)?;
+                MemberDir::new(&config.data_dir)?.check_names(&config.cluster)?;
             }
+            config.check_place()?;
             config.check_first_start()?;
         }
         Ok(config)

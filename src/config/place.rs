@@ -113,7 +113,8 @@ pub(super) fn slip(path: &Path) -> Option<&'static str> {
 }
 
 impl Config {
-    /// Refuses a first start if this member's data are in another directory.
+    /// Refuses a first start if this member's data are in another directory, or if the data
+    /// directory holds a member that `--cluster` does not list.
     ///
     /// # Errors
     /// The error names the directory that holds the data.
@@ -141,7 +142,22 @@ impl Config {
                 format!("an earlier start misread the name: move that directory to {dir}"),
             ));
         }
-        Ok(())
+        // Members that found a cluster may share a data directory. A joining member may not know
+        // all other members.
+        let is_listed = |id: &u64| self.cluster.iter().any(|entry| entry.id == *id);
+        let stranger = stored_members(&self.data_dir).into_iter().find(|id| !is_listed(id));
+        // A member that has waited before may have seen others come or go, which matters only if it is alone.
+        let may_be_mistaken = !self.join && (!self.has_data() || self.cluster.len() == 1);
+        match stranger {
+            Some(stranger) if may_be_mistaken => Err(Fatal::new(
+                format!("{dir} holds data of member {stranger}, not of member {}", self.id),
+                format!(
+                    "start it with --id {stranger}, or give this member another --data-dir; if the two \
+                     share a cluster, list member {stranger} in --cluster; otherwise move that data away"
+                ),
+            )),
+            _ => Ok(()),
+        }
     }
 
     fn has_data_in(&self, place: &Path) -> bool {

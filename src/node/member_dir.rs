@@ -44,7 +44,7 @@ use super::{
     start::restored::{check_no_restore, check_not_restoring, create_complete, remove_on_failure},
 };
 use crate::{
-    config::{ClusterEntry, MEMBER, member_data, stored_members},
+    config::{ClusterEntry, MEMBER, member_data},
     error::Fatal,
     raftlog::{FOUNDING_POSITION, Watermark},
     storage::{
@@ -54,7 +54,7 @@ use crate::{
 };
 
 use blank::holds_blank_log;
-use numbered::{NumberedDir, unlisted_member};
+use numbered::NumberedDir;
 use readable::{check_file_readable, check_log_readable, check_mounted, check_readable};
 use step::Step;
 
@@ -175,22 +175,15 @@ impl MemberDir {
         dirs.iter().try_for_each(|dir| dir.check_visible().and_then(|()| dir.check_unused()))
     }
 
-    /// Checks that a new store in `{data-dir}/{id}` would leave no data under another number unserved.
+    /// Checks that a new store in `{data-dir}/{id}` would leave no data under a wrong name unserved.
     /// The `listed` members may share the directory, and may be changing their files.
     ///
     /// # Errors
     /// When there are such data, or there may be.
-    pub(crate) fn check_unlisted(&self, id: u64, listed: &[ClusterEntry]) -> Result<(), Fatal> {
+    pub(crate) fn check_names(&self, listed: &[ClusterEntry]) -> Result<(), Fatal> {
         let mut dirs = NumberedDir::list(&self.root);
-        dirs.retain(|dir| !listed.iter().any(|it| dir.is_named_after(it.id)));
-        dirs.retain(|dir| !holds_blank_log(&dir.path));
-        for dir in dirs.iter().filter(|dir| !dir.is_member()) {
-            dir.check_visible()?;
-            dir.check_unused()?;
-        }
-        let is_unlisted = |stored: &u64| dirs.iter().any(|dir| dir.is_named_after(*stored));
-        let stranger = stored_members(&self.root).into_iter().find(is_unlisted);
-        stranger.map_or(Ok(()), |stranger| Err(unlisted_member(&self.root, stranger, id)))
+        dirs.retain(|dir| !listed.iter().any(|it| dir.is_named_after(it.id)) && !dir.is_member());
+        dirs.iter().try_for_each(|dir| dir.check_visible().and_then(|()| dir.check_unused()))
     }
 
     /// Checks that no `{data-dir}/{id}` would pass for data although it has none.

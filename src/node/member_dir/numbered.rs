@@ -118,14 +118,3 @@ fn advise_renaming(target: &Path) -> String {
     let first = if target.exists() { ", after moving the present one away" } else { "" };
     format!("rename it to {}{first}", target.display())
 }
-
-/// Returns the refusal of a founding as the member `id`, beside a `stranger` that its flags do not list.
-pub(super) fn unlisted_member(root: &Path, stranger: u64, id: u64) -> Fatal {
-    Fatal::new(
-        format!("{} holds data of member {stranger}, not of member {id}", root.display()),
-        format!(
-            "start it with --id {stranger}, or give this member another --data-dir; if the two share \
-             a cluster, list member {stranger} in --cluster; otherwise move that data away"
-        ),
-    )
-}

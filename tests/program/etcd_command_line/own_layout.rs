@@ -317,11 +317,23 @@ async fn a_start_that_has_joined_nothing_lifts_no_refusal_of_a_founding() {
         site.ends(0, start_own(&site, 0, &[&cluster]), 1, refusal).await;
         site.tool("rm", &format!("-r m0.etcd/{name}")).expect("delete the obstacle");
     }
-
-    // The log of another member without a cluster is no obstacle.
-    site.tool("cp", "-a m0.etcd/1 m0.etcd/2").expect("copy the log");
     let _founder = start_own(&site, 0, &[&cluster]);
     assert_eq!(value(&site, 0).await, None);
+}
+
+#[tokio::test]
+async fn an_unlisted_member_stops_a_new_or_a_sole_founder_but_none_that_has_waited_for_others() {
+    let site = Site::new();
+    join_in_vain(&site).await;
+    site.tool("mv", "m0.etcd/1 m0.etcd/3").expect("a member that waits");
+    let alone = format!("--cluster={}", site.peer_url(0));
+    let with_peer = format!("{alone},{}", site.peer_url(1));
+    let refusal = "holds data of member 3";
+    site.ends(0, start_own(&site, 0, &[&with_peer]), 1, refusal).await;
+    join_in_vain(&site).await;
+    site.ends(0, start_own(&site, 0, &[&alone]), 1, refusal).await;
+    let _founder = start_own(&site, 0, &[&with_peer]);
+    site.logged(0, "the cluster is forming").await;
 }
 
 #[tokio::test]
