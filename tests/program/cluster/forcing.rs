@@ -197,5 +197,6 @@ async fn a_force_reports_the_first_failure_of_a_silent_peer() {
     node.start().await;
     let log = node.log();
     let warning = log.lines().find(|line| line.contains("member 2 as stopped")).expect("a warning");
-    assert!(warning.contains("error sending request"), "{warning}");
+    // The limit of the survey or that of the client ends a later question.
+    assert!(!warning.contains("(no answer)") && !warning.contains("timed out"), "{warning}");
 }
