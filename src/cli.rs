@@ -40,7 +40,7 @@ use crate::{
         parse_port_number, parse_size,
     },
     error::Fatal,
-    node::{MemberDir, check_no_restore, holds_blank_log, replacement},
+    node::{MemberDir, Membership, check_no_restore, replacement},
     replica::DEFAULT_PRIORITY,
     version::BUILD,
 };
@@ -378,7 +378,8 @@ impl Args {
         let mut config = self.into_config_for_any_member()?;
         stored_member::find_member(&mut config)?;
         let is_replaced = replacement::resume(&mut config)?;
-        let is_first_start = !config.has_data() || holds_blank_log(&config.node_dir());
+        let is_first_start =
+            !config.has_data() || Membership::of(&config.node_dir()) != Membership::Bound;
         if is_first_start && !is_replaced {
             if !config.join {
                 check_no_restore(&config.data_dir)?;

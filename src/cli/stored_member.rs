@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use crate::{
     config::{Config, MEMBER},
     error::Fatal,
-    node::{MemberDir, check_not_restoring, holds_blank_log, replacement, stored_member_id},
+    node::{MemberDir, Membership, check_not_restoring, replacement, stored_member_id},
     snapshot::EtcdDir,
     storage::own_files::{RAFT, is_part_of_database},
 };
@@ -17,7 +17,8 @@ pub(super) fn find_member(config: &mut Config) -> Result<(), Fatal> {
     let numbered = config.data_dir.join(config.id.to_string());
     let dir = MemberDir::new(&config.data_dir)?;
     let nested = MemberDir::new(&numbered)?;
-    let has_own_data = is_part_of_database(&numbered.join(RAFT)) && !holds_blank_log(&numbered);
+    let has_own_data =
+        is_part_of_database(&numbered.join(RAFT)) && Membership::of(&numbered) == Membership::Bound;
     // With data in both places, `settle` refuses the start.
     if has_own_data && !dir.has_arrived() && !nested.has_arrived() {
         return Ok(());

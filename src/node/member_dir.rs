@@ -53,7 +53,7 @@ use crate::{
     },
 };
 
-use blank::holds_blank_log;
+use blank::{Membership, check_not_blank};
 use numbered::NumberedDir;
 use readable::{check_file_readable, check_log_readable, check_mounted, check_readable};
 use step::Step;
@@ -137,7 +137,8 @@ impl MemberDir {
 
     /// Like [`has_own_data`](Self::has_own_data), without a `{data-dir}/{id}` that holds a blank log.
     pub(crate) fn has_own_cluster(&self) -> bool {
-        let is_numbered = self.numbered().iter().any(|dir| !holds_blank_log(&dir.path));
+        let is_numbered =
+            self.numbered().iter().any(|dir| Membership::of(&dir.path) != Membership::Blank);
         self.has_arrived() || holds_member(&self.root) || is_numbered
     }
 
@@ -188,7 +189,7 @@ impl MemberDir {
 
     /// Checks that no `{data-dir}/{id}` would pass for data although it has none.
     fn check_no_blank_log(&self) -> Result<(), Fatal> {
-        self.numbered().iter().try_for_each(NumberedDir::check_not_blank)
+        self.numbered().iter().try_for_each(|dir| check_not_blank(&dir.path))
     }
 
     /// Checks that serving `member` would not pass over a `{data-dir}/{id}` without its log. That may
@@ -299,6 +300,7 @@ impl MemberDir {
         let is_flat = self.moving().exists() || holds_member(&self.root);
         let places = [is_filled(&self.data()), self.is_converted(), is_flat];
         if places.iter().filter(|is_used| **is_used).count() + numbered.len() > 1 {
+            check_not_blank(&self.data())?;
             let root = self.root.display();
             let names: String =
                 numbered.iter().map(|dir| format!(", one in {root}/{}", dir.id)).collect();

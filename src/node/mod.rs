@@ -103,7 +103,7 @@ use crate::{
 pub use etcd_member::stored_member_id;
 pub use handle::Handle;
 pub use member_dir::MemberDir;
-pub(crate) use member_dir::blank::holds_blank_log;
+pub(crate) use member_dir::blank::Membership;
 pub use overview::Overview;
 pub use role::Leadership;
 pub use start::{

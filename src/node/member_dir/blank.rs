@@ -3,9 +3,10 @@
 //! Every start makes a log, also a `--join` that reaches nobody. If that passed for data, the next start
 //! would skip the checks of a founding, and advice would have real data moved away in its favour.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use crate::{
+    error::Fatal,
     node::markers::Marker,
     raftlog::{self, Recovered},
     storage::{
@@ -14,21 +15,53 @@ use crate::{
     },
 };
 
-/// Returns whether a directory holds a member's log, and nothing that binds it to a cluster or a founding.
-/// Anything that cannot be read counts as data.
-pub(crate) fn holds_blank_log(dir: &Path) -> bool {
-    // The files come first, so that a member that has run opens no database for this.
-    let signs = [dir.join(WATERMARK), Marker::MEMBER_ID.path(dir), Marker::ASSIGNED_ID.path(dir)];
-    if signs.iter().any(|file| file.symlink_metadata().is_ok()) {
-        return false;
+/// What a member's directory shows of a cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Membership {
+    /// The member has agreed to a founding or joined a cluster, or its directory cannot be listed.
+    Bound,
+    /// Its log shows that it has done neither.
+    Blank,
+    /// No file shows either, and no log can be read. A start may have been killed while it made the log.
+    Unknown,
+}
+
+impl Membership {
+    /// Looks at a member's directory, which need not exist.
+    pub(crate) fn of(dir: &Path) -> Self {
+        // The files come first, so that a member that has run opens no database for this.
+        let signs =
+            [dir.join(WATERMARK), Marker::MEMBER_ID.path(dir), Marker::ASSIGNED_ID.path(dir)];
+        let has_sign = signs.iter().any(|file| file.symlink_metadata().is_ok());
+        if has_sign || may_have_state(dir) {
+            return Self::Bound;
+        }
+        match probe::raft_database(&dir.join(RAFT)).and_then(|raft| Recovered::read(&raft).ok()) {
+            Some(log) if log.identity.is_some() || log.prepared.is_some() => Self::Bound,
+            Some(_) => Self::Blank,
+            None => Self::Unknown,
+        }
     }
+}
+
+/// Returns whether a directory has a state, or cannot be listed.
+fn may_have_state(dir: &Path) -> bool {
     // A join makes this empty state just before it stores its identity.
     let joining_state = dir.join(raftlog::state_dir(0));
-    if !own_files::states(dir).is_ok_and(|states| states.iter().all(|it| *it == joining_state)) {
-        return false;
+    let has_other = |states: Vec<PathBuf>| states.iter().any(|state| *state != joining_state);
+    dir.exists() && own_files::states(dir).map_or(true, has_other)
+}
+
+/// Refuses a directory with a blank log, which would otherwise pass for data.
+pub(super) fn check_not_blank(dir: &Path) -> Result<(), Fatal> {
+    if Membership::of(dir) != Membership::Blank {
+        return Ok(());
     }
-    let log = probe::raft_database(&dir.join(RAFT)).and_then(|raft| Recovered::read(&raft).ok());
-    log.is_some_and(|log| log.identity.is_none() && log.prepared.is_none())
+    let dir = dir.display();
+    Err(Fatal::new(
+        format!("{dir} holds no keys: its member has neither founded nor joined a cluster"),
+        "stop that member if it still runs, and move that directory away",
+    ))
 }
 
 #[cfg(test)]
@@ -53,7 +86,7 @@ mod tests {
         raftlog::store_incarnation(&raft, 7).unwrap();
         change(&dir, &raft);
         drop(raft);
-        holds_blank_log(home.path())
+        Membership::of(home.path()) == Membership::Blank
     }
 
     #[test]
@@ -62,6 +95,16 @@ mod tests {
         assert!(is_blank_after(|dir, _| drop(dir.create_state("state-0").unwrap())));
         let identity = Identity { cluster_id: 1, member_id: 2, incarnation: 7 };
         assert!(!is_blank_after(|_, raft| raftlog::join(raft, &identity, "state-0").unwrap()));
+    }
+
+    #[test]
+    fn a_log_that_cannot_be_read_is_not_called_blank() {
+        let home = TempDir::new().unwrap();
+        fs::create_dir(home.path().join(RAFT)).unwrap();
+        fs::write(home.path().join("raft/CURRENT"), "damaged").unwrap();
+        assert_eq!(Membership::of(home.path()), Membership::Unknown);
+        fs::write(home.path().join(WATERMARK), "1").unwrap();
+        assert_eq!(Membership::of(home.path()), Membership::Bound);
     }
 
     #[test]

@@ -6,7 +6,6 @@ use std::{
 };
 
 use super::{
-    blank::holds_blank_log,
     readable::{check_log_readable, check_readable},
     step::Step,
 };
@@ -81,18 +80,6 @@ impl NumberedDir {
     pub fn check_visible(&self) -> Result<(), Fatal> {
         check_readable(&self.path)?;
         check_log_readable(&self.path)
-    }
-
-    /// Checks that it is more than the leftover of a start without a cluster.
-    pub fn check_not_blank(&self) -> Result<(), Fatal> {
-        if !holds_blank_log(&self.path) {
-            return Ok(());
-        }
-        let path = self.path.display();
-        Err(Fatal::new(
-            format!("{path} holds no keys: its member has neither founded nor joined a cluster"),
-            "stop that member if it still runs, and move that directory away",
-        ))
     }
 
     /// Checks that it holds no data, so that a new store may begin beside it. Nothing tells a copy

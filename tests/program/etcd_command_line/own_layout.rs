@@ -322,6 +322,39 @@ async fn a_start_that_has_joined_nothing_lifts_no_refusal_of_a_founding() {
 }
 
 #[tokio::test]
+async fn a_log_that_was_never_finished_lifts_no_refusal_of_a_founding() {
+    let site = Site::new();
+    restore_numbered(&site).await;
+    site.tool("mv", "m0.etcd/1 m0.etcd/20260131").expect("rename the member");
+    let cluster = format!("--cluster={}", site.peer_url(0));
+    let refusal = "which this start would not serve";
+    site.tool("mkdir", "-p m0.etcd/1/raft").expect("a mount point for the log");
+    site.ends(0, start_own(&site, 0, &[&cluster]), 1, refusal).await;
+    site.tool("touch", "m0.etcd/1/raft/LOCK").expect("a start that was killed in RocksDB");
+    site.ends(0, start_own(&site, 0, &[&cluster]), 1, refusal).await;
+
+    site.tool("mv", "m0.etcd/20260131 away").expect("move the member away");
+    let _founder = start_own(&site, 0, &[&cluster]);
+    assert_eq!(value(&site, 0).await, None);
+}
+
+#[tokio::test]
+async fn the_log_of_a_founder_that_has_waited_as_etcd_is_not_taken_for_data() {
+    let site = Site::new();
+    restore_numbered(&site).await;
+    site.tool("mv", "m0.etcd/1 away").expect("unmount the member");
+    let founder = site.start(0, &[&site.cluster(3)]);
+    site.logged(0, "the cluster is forming").await;
+    founder.terminate().await;
+
+    site.tool("mv", "away m0.etcd/1").expect("mount the member");
+    both_refuse(&site, "m0.etcd/member/metastore holds no keys").await;
+    site.tool("mv", "m0.etcd/member/metastore away").expect("follow the advice");
+    let _member = site.serve(0, &[]).await;
+    assert_eq!(value(&site, 0).await.as_deref(), Some("old"));
+}
+
+#[tokio::test]
 async fn an_unlisted_member_stops_a_new_or_a_sole_founder_but_none_that_has_waited_for_others() {
     let site = Site::new();
     join_in_vain(&site).await;
