@@ -382,8 +382,8 @@ impl Args {
             !config.has_data() || Membership::of(&config.node_dir()) != Membership::Bound;
         if is_first_start && !is_replaced {
             if !config.join {
+                MemberDir::new(&config.data_dir)?.check_numbered_founding(&config.cluster)?;
                 check_no_restore(&config.data_dir)?;
-                MemberDir::new(&config.data_dir)?.check_names(&config.cluster)?;
             }
             config.check_place()?;
             config.check_first_start()?;

@@ -42,8 +42,6 @@ pub(super) fn find_member(config: &mut Config) -> Result<(), Fatal> {
     }
     if !dir.has_etcd_member() {
         if !config.join {
-            dir.check_outside_etcd()?;
-            dir.check_visible()?;
             nested.check_visible()?;
             if nested.has_etcd_data() {
                 return Err(nested_data_dir(&numbered));

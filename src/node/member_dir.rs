@@ -142,14 +142,6 @@ impl MemberDir {
         self.has_arrived() || holds_member(&self.root) || is_numbered
     }
 
-    /// Checks that this is not the `member` of an etcd or of its restore. Only a founding is refused there,
-    /// because earlier versions have founded clusters in that place.
-    pub(crate) fn check_outside_etcd(&self) -> Result<(), Fatal> {
-        let is_member = self.root.canonicalize().is_ok_and(|root| root.ends_with(MEMBER));
-        let has_database = self.root.join(ETCD_DATABASE).is_file();
-        if is_member && has_database { Err(inside_member(&self.root)) } else { Ok(()) }
-    }
-
     /// Checks that this user can see the data of a member with etcd's command line, or of an etcd. The
     /// other methods take a place that cannot be read for an empty one, so a founding needs this first.
     ///
@@ -167,24 +159,31 @@ impl MemberDir {
     /// Checks that a new store in `member`, empty or restored, would leave no data unserved.
     ///
     /// # Errors
-    /// As [`check_outside_etcd`](Self::check_outside_etcd) and [`check_visible`](Self::check_visible), and
-    /// when a `{data-dir}/{id}` holds data or may do so.
+    /// When there are such data, or there may be.
     pub(crate) fn check_founding(&self) -> Result<(), Fatal> {
-        self.check_outside_etcd()?;
-        self.check_visible()?;
-        let dirs = NumberedDir::list(&self.root);
-        dirs.iter().try_for_each(|dir| dir.check_visible().and_then(|()| dir.check_unused()))
+        self.check_new_store(|_| false)
     }
 
-    /// Checks that a new store in `{data-dir}/{id}` would leave no data under a wrong name unserved.
-    /// The `listed` members may share the directory, and may be changing their files.
-    ///
-    /// # Errors
-    /// When there are such data, or there may be.
-    pub(crate) fn check_names(&self, listed: &[ClusterEntry]) -> Result<(), Fatal> {
-        let mut dirs = NumberedDir::list(&self.root);
-        dirs.retain(|dir| !listed.iter().any(|it| dir.is_named_after(it.id)) && !dir.is_member());
-        dirs.iter().try_for_each(|dir| dir.check_visible().and_then(|()| dir.check_unused()))
+    /// Like [`check_founding`](Self::check_founding), for a store in `{data-dir}/{id}`. Other members may
+    /// share the directory, and the `listed` ones may be changing their files.
+    pub(crate) fn check_numbered_founding(&self, listed: &[ClusterEntry]) -> Result<(), Fatal> {
+        let is_listed = |dir: &NumberedDir| listed.iter().any(|it| dir.is_named_after(it.id));
+        self.check_new_store(|dir| is_listed(dir) || dir.is_member())
+    }
+
+    /// Checks a founding with either command line. It does not look at the directories that `may_stay`.
+    fn check_new_store(&self, may_stay: impl Fn(&NumberedDir) -> bool) -> Result<(), Fatal> {
+        // Other starts go on in the `member` of an etcd, because earlier versions have founded there.
+        let is_member = self.root.canonicalize().is_ok_and(|root| root.ends_with(MEMBER));
+        if is_member && self.root.join(ETCD_DATABASE).is_file() {
+            return Err(inside_member(&self.root));
+        }
+        self.check_visible()?;
+        for dir in NumberedDir::list(&self.root).iter().filter(|dir| !may_stay(dir)) {
+            dir.check_visible()?;
+            dir.check_unused()?;
+        }
+        Ok(())
     }
 
     /// Checks that no `{data-dir}/{id}` would pass for data although it has none.
