@@ -147,7 +147,7 @@ impl Config {
         let is_listed = |id: &u64| self.cluster.iter().any(|entry| entry.id == *id);
         let stranger = stored_members(&self.data_dir).into_iter().find(|id| !is_listed(id));
         // A member that has waited before may have seen others come or go, which matters only if it is alone.
-        let may_be_mistaken = !self.join && (!self.has_data() || self.cluster.len() == 1);
+        let may_be_mistaken = !self.join && (!has_log(&self.node_dir()) || self.cluster.len() == 1);
         match stranger {
             Some(stranger) if may_be_mistaken => Err(Fatal::new(
                 format!("{dir} holds data of member {stranger}, not of member {}", self.id),
@@ -187,10 +187,17 @@ fn has_member(dir: &Path) -> bool {
     dir.join("raft").exists()
 }
 
+/// Like [`has_member`], but a mount point that was prepared for the log does not count.
+fn has_log(dir: &Path) -> bool {
+    let is_unused =
+        |entries: fs::ReadDir| entries.flatten().all(|it| it.file_name() == "lost+found");
+    has_member(dir) && !fs::read_dir(dir.join("raft")).is_ok_and(is_unused)
+}
+
 /// Returns the ids of the members with data in a `--data-dir`, sorted.
 pub fn stored_members(dir: &Path) -> Vec<u64> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    let members = entries.filter(|entry| has_member(&entry.path()));
+    let members = entries.filter(|entry| has_log(&entry.path()));
     let mut ids: Vec<u64> =
         members.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();
     ids.sort_unstable();

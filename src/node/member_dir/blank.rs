@@ -18,11 +18,11 @@ use crate::{
 /// What a member's directory shows of a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Membership {
-    /// The member has agreed to a founding or joined a cluster, or its directory cannot be listed.
+    /// The member has agreed to a founding or joined a cluster, as far as its files tell.
     Bound,
     /// Its log shows that it has done neither.
     Blank,
-    /// No file shows either, and no log can be read. A start may have been killed while it made the log.
+    /// The files do not tell, as after a start that was killed while it made the log.
     Unknown,
 }
 
@@ -32,13 +32,18 @@ impl Membership {
         // The files come first, so that a member that has run opens no database for this.
         let signs =
             [dir.join(WATERMARK), Marker::MEMBER_ID.path(dir), Marker::ASSIGNED_ID.path(dir)];
-        let has_sign = signs.iter().any(|file| file.symlink_metadata().is_ok());
-        if has_sign || may_have_state(dir) {
+        if signs.iter().any(|file| file.symlink_metadata().is_ok()) {
             return Self::Bound;
         }
-        match probe::raft_database(&dir.join(RAFT)).and_then(|raft| Recovered::read(&raft).ok()) {
+        let log =
+            probe::raft_database(&dir.join(RAFT)).and_then(|raft| Recovered::read(&raft).ok());
+        match log {
             Some(log) if log.identity.is_some() || log.prepared.is_some() => Self::Bound,
+            // The state may be somebody's copy, beside which the member can still found a cluster.
+            Some(_) if may_have_state(dir) => Self::Unknown,
             Some(_) => Self::Blank,
+            // Earlier versions have no watermark, and after a crash only a start can read their log.
+            None if may_have_state(dir) => Self::Bound,
             None => Self::Unknown,
         }
     }
@@ -59,7 +64,9 @@ pub(super) fn check_not_blank(dir: &Path) -> Result<(), Fatal> {
     }
     let dir = dir.display();
     Err(Fatal::new(
-        format!("{dir} holds no keys: its member has neither founded nor joined a cluster"),
+        format!(
+            "the log in {dir} holds no keys: its member has neither founded nor joined a cluster"
+        ),
         "stop that member if it still runs, and move that directory away",
     ))
 }

@@ -333,7 +333,12 @@ async fn a_log_that_was_never_finished_lifts_no_refusal_of_a_founding() {
     site.tool("touch", "m0.etcd/1/raft/LOCK").expect("a start that was killed in RocksDB");
     site.ends(0, start_own(&site, 0, &[&cluster]), 1, refusal).await;
 
+    join_in_vain(&site).await;
+    site.tool("cp", "-a m0.etcd/20260131/state-1 m0.etcd/1/state-20260131").expect("copy a state");
+    site.ends(0, start_own(&site, 0, &[&cluster]), 1, refusal).await;
+
     site.tool("mv", "m0.etcd/20260131 away").expect("move the member away");
+    site.tool("mkdir", "-p m0.etcd/2/raft").expect("a mount point for another member's log");
     let _founder = start_own(&site, 0, &[&cluster]);
     assert_eq!(value(&site, 0).await, None);
 }
@@ -362,6 +367,8 @@ async fn an_unlisted_member_stops_a_new_or_a_sole_founder_but_none_that_has_wait
     let alone = format!("--cluster={}", site.peer_url(0));
     let with_peer = format!("{alone},{}", site.peer_url(1));
     let refusal = "holds data of member 3";
+    site.ends(0, start_own(&site, 0, &[&with_peer]), 1, refusal).await;
+    site.tool("mkdir", "-p m0.etcd/1/raft/lost+found").expect("a mount point for the log");
     site.ends(0, start_own(&site, 0, &[&with_peer]), 1, refusal).await;
     join_in_vain(&site).await;
     site.ends(0, start_own(&site, 0, &[&alone]), 1, refusal).await;
