@@ -20,6 +20,7 @@ mod membership;
 pub mod older_copies;
 mod permissions;
 mod quota;
+mod silent_host;
 mod slow_requests;
 mod space;
 

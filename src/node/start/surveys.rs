@@ -165,13 +165,12 @@ impl Surveyor {
             }
             Effect::AskToBind(url, incarnation) => {
                 let request = JoinRequest { member_id: self.parts.config.id, incarnation };
-                let answer =
-                    self.parts.client.join(&url, &request).await.map_err(|it| it.to_string());
+                let answer = self.unless_silent(&url, self.parts.client.join(&url, &request)).await;
                 return Ok(Some(Event::BindAnswered(url, answer)));
             }
             Effect::AskForAdmission(url, application) => {
-                let answer = self.parts.client.apply(&url, &application).await;
-                return Ok(Some(Event::AdmissionAnswered(answer.map_err(|it| it.to_string()))));
+                let call = self.parts.client.apply(&url, &application);
+                return Ok(Some(Event::AdmissionAnswered(self.unless_silent(&url, call).await)));
             }
             Effect::NotifyRival(url, hello) => {
                 // A former member's machine may be dead, and must not delay the next survey.
@@ -181,6 +180,31 @@ impl Surveyor {
             _ => {}
         }
         Ok(None)
+    }
+
+    /// Awaits a call for which the peer has to write, as long as that peer still answers hellos. No survey
+    /// runs meanwhile, so a peer that has died would hide its successor until the call's long timeout.
+    ///
+    /// The call may take effect all the same, as after any lost answer. The lifecycle repeats it safely.
+    async fn unless_silent<T>(
+        &self,
+        url: &str,
+        call: impl Future<Output = Result<T, CallError>>,
+    ) -> Result<T, String> {
+        let silence = async {
+            loop {
+                sleep(RUNNING_PAUSE).await;
+                let answer = self.parts.client.hello(url).await;
+                if let Err(error @ (CallError::NotConnected(_) | CallError::Failed(_))) = answer {
+                    return format!("it has stopped answering: {error}");
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            answer = call => answer.map_err(|error| error.to_string()),
+            why = silence => Err(why),
+        }
     }
 
     /// Asks for a report. Before a force, asks an absent peer again until the time is over: a packet may
