@@ -98,6 +98,8 @@ fn a_node_with_data_does_not_need_the_flags_of_its_first_start() {
     let args = Cli::try_parse_from(flags).expect("syntax").node;
     assert!(args.clone().into_config().is_err());
     std::fs::create_dir_all(dir.path().join("4/raft")).expect("a directory");
+    assert!(args.clone().into_config().is_err(), "a mount point for the log is no data");
+    std::fs::write(dir.path().join("4/watermark"), "").expect("the sign of a member that has run");
     assert_eq!(args.into_config().expect("stored members win").id, 4);
 }
 
