@@ -15,7 +15,7 @@ use crate::{
     },
 };
 
-/// What a member's directory shows of a cluster.
+/// Membership in a cluster, as a member's directory shows it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Membership {
     /// The member has agreed to a founding or joined a cluster, as far as its files tell.
@@ -85,23 +85,29 @@ mod tests {
         storage::rocks::RocksEngine,
     };
 
-    /// Returns whether a new log is still blank after a change.
-    fn is_blank_after(change: impl FnOnce(&DataDir, &RocksEngine)) -> bool {
+    /// Returns the membership that a new log shows after a change.
+    fn membership_after(change: impl FnOnce(&DataDir, &RocksEngine)) -> Membership {
         let home = TempDir::new().unwrap();
         let dir = DataDir::open(home.path().to_owned()).unwrap();
         let raft = dir.open_raft().unwrap();
         raftlog::store_incarnation(&raft, 7).unwrap();
         change(&dir, &raft);
         drop(raft);
-        Membership::of(home.path()) == Membership::Blank
+        Membership::of(home.path())
     }
 
     #[test]
     fn a_log_is_blank_until_a_join_has_stored_its_identity() {
-        assert!(is_blank_after(|_, _| {}));
-        assert!(is_blank_after(|dir, _| drop(dir.create_state("state-0").unwrap())));
+        assert_eq!(membership_after(|_, _| {}), Membership::Blank);
+        assert_eq!(
+            membership_after(|dir, _| drop(dir.create_state("state-0").unwrap())),
+            Membership::Blank
+        );
         let identity = Identity { cluster_id: 1, member_id: 2, incarnation: 7 };
-        assert!(!is_blank_after(|_, raft| raftlog::join(raft, &identity, "state-0").unwrap()));
+        assert_eq!(
+            membership_after(|_, raft| raftlog::join(raft, &identity, "state-0").unwrap()),
+            Membership::Bound
+        );
     }
 
     #[test]
@@ -118,14 +124,20 @@ mod tests {
     fn a_founder_that_has_agreed_has_data() {
         let record = FoundingRecord { founders: vec![Default::default()] };
         let agreement = Agreement { incarnation: 7, prepared: Some(record), ..Default::default() };
-        assert!(!is_blank_after(|_, raft| agreement.store(raft).unwrap()));
+        assert_eq!(membership_after(|_, raft| agreement.store(raft).unwrap()), Membership::Bound);
     }
 
     #[test]
     fn a_new_log_beside_the_rest_of_a_member_is_not_blank() {
-        assert!(!is_blank_after(|dir, _| drop(dir.create_state("state-500").unwrap())));
+        assert_eq!(
+            membership_after(|dir, _| drop(dir.create_state("state-500").unwrap())),
+            Membership::Unknown
+        );
         for name in ["watermark", "member-id", "assigned-id"] {
-            assert!(!is_blank_after(|dir, _| fs::write(dir.root().join(name), "1").unwrap()));
+            assert_eq!(
+                membership_after(|dir, _| fs::write(dir.root().join(name), "1").unwrap()),
+                Membership::Bound
+            );
         }
     }
 }
