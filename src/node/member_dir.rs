@@ -173,15 +173,21 @@ impl MemberDir {
 
     /// Checks a founding with either command line. It does not look at the directories that `may_stay`.
     fn check_new_store(&self, may_stay: impl Fn(&NumberedDir) -> bool) -> Result<(), Fatal> {
-        // Other starts go on in the `member` of an etcd, because earlier versions have founded there.
-        let is_member = self.root.canonicalize().is_ok_and(|root| root.ends_with(MEMBER));
-        if is_member && self.root.join(ETCD_DATABASE).is_file() {
-            return Err(inside_member(&self.root));
-        }
+        self.check_outside_member()?;
         self.check_visible()?;
         for dir in NumberedDir::list(&self.root).iter().filter(|dir| !may_stay(dir)) {
             dir.check_visible()?;
             dir.check_unused()?;
+        }
+        Ok(())
+    }
+
+    /// Checks that a new store would not lie in the `member` of another one, metastore's or an etcd's.
+    /// Stores that are there already go on, because earlier versions have made them.
+    pub(super) fn check_outside_member(&self) -> Result<(), Fatal> {
+        let is_member = |dir: &Path| dir.ends_with(MEMBER) && dir.join(ETCD_DATABASE).exists();
+        if existing_ancestor(&self.root).is_some_and(|dir| dir.ancestors().any(is_member)) {
+            return Err(inside_member(&self.root));
         }
         Ok(())
     }
@@ -387,10 +393,8 @@ impl MemberDir {
 
     /// Returns whether a path, which need not exist, leads into `member`.
     pub fn encloses(&self, path: &Path) -> bool {
-        let path = std::path::absolute(path).unwrap_or_default();
-        let existing = path.ancestors().find_map(|above| above.canonicalize().ok());
         let member = self.member().canonicalize().ok();
-        existing.zip(member).is_some_and(|(existing, member)| existing.starts_with(member))
+        existing_ancestor(path).zip(member).is_some_and(|(path, member)| path.starts_with(member))
     }
 
     /// Creates the stand-ins that keep etcd from starting on the directory, if they are missing.
@@ -429,6 +433,7 @@ impl MemberDir {
     /// When the directory holds a member, when the disk fails, and any error of `make`.
     pub fn create<T>(&self, make: impl FnOnce(&Path) -> Result<T, Fatal>) -> Result<T, Fatal> {
         self.check_no_member()?;
+        self.check_outside_member()?;
         create_complete(&self.data(), |dir| {
             // The stand-ins come first, or an etcd would found an empty store after a kill.
             remove_on_failure(&self.stand_in_paths(), || {
@@ -522,8 +527,13 @@ impl MemberDir {
 fn inside_member(root: &Path) -> Fatal {
     Fatal::new(
         format!("--data-dir {} is a part of a data directory", root.display()),
-        "name the directory that contains `member`",
+        "name the directory that contains `member`, or one that is not below it",
     )
+}
+
+/// Returns the canonical form of a path, without the part that does not exist yet.
+fn existing_ancestor(path: &Path) -> Option<PathBuf> {
+    std::path::absolute(path).ok()?.ancestors().find_map(|above| above.canonicalize().ok())
 }
 
 fn is_filled(dir: &Path) -> bool {

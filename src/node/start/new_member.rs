@@ -55,9 +55,11 @@ impl NewMember {
     /// Returns the member's own directory.
     ///
     /// # Errors
-    /// When a start would open another member's data instead.
+    /// When a start would open another member's data instead, or the directory lies among such data.
     pub fn root(&self) -> Result<PathBuf, Fatal> {
-        if MemberDir::new(&self.data_dir)?.has_etcd_member() {
+        let member_dir = MemberDir::new(&self.data_dir)?;
+        member_dir.check_outside_member()?;
+        if member_dir.has_etcd_member() {
             let what =
                 format!("{} holds a member that was started as etcd", self.data_dir.display());
             return Err(Fatal::new(what, "name another --data-dir, or move that member away"));

@@ -417,15 +417,32 @@ async fn a_link_to_a_disk_that_is_not_mounted_is_named_at_each_level() {
 }
 
 #[tokio::test]
-async fn no_new_store_begins_one_level_too_deep() {
+async fn no_new_store_begins_inside_another() {
     let site = Site::new();
     restore_numbered(&site).await;
     let refusal = site.snapshot("restore new --data-dir m0.etcd/1").expect_err("a refusal");
     assert!(refusal.contains("is the directory of a single member"), "{refusal}");
 
     site.tool("install", "-D new theirs/member/snap/db").expect("the database of an etcd");
+    site.serve(0, &[]).await.terminate().await;
+    site.tool("ln", "-s theirs/member/snap link").expect("a link");
+    let files = || site.tool("find", "theirs m0.etcd").expect("a list of files");
+    let files_before = files();
     let remedy = "name the directory that contains `member`";
-    site.refuses(0, &["--data-dir=theirs/member"], remedy).await;
-    site.ends(0, start_as_metastore(&site, &["--data-dir=theirs/member"]), 1, remedy).await;
-    assert_eq!(names(&site.place.path("theirs/member")), ["snap"]);
+    for inside in [
+        "theirs/member",
+        "theirs/member/snap",
+        "link/new",
+        "m0.etcd/member/new",
+        "m0.etcd/member/snap/db",
+        "m0.etcd/member/metastore/new/below",
+    ] {
+        let flag = format!("--data-dir={inside}");
+        site.refuses(0, &[&flag], remedy).await;
+        site.ends(0, start_as_metastore(&site, &[&flag]), 1, remedy).await;
+        let refusal = site.snapshot(&format!("restore new {flag}")).expect_err(inside);
+        assert!(refusal.contains(remedy), "{refusal}");
+    }
+    assert_eq!(files(), files_before);
+    site.snapshot("restore new --data-dir theirs/member/../../beside").expect("a restore");
 }
