@@ -77,7 +77,7 @@ impl<E: Engine> Replica<E> {
         // The end of a write to the disk is an event of its own.
         let holds_writes = self.proposals.has_queued() && self.persisting.is_idle();
         let ends =
-            [holds_writes.then_some(next_entry), self.reads.has_queued().then_some(next_round)];
+            [holds_writes.then_some(next_entry), self.reads.needs_round().then_some(next_round)];
         ends.into_iter().flatten().filter(|end| *end > now).min()
     }
 

@@ -3,8 +3,12 @@
 //!
 //! ReadIndex returns the commit index to wait for. One round serves every read that was waiting
 //! when the round began. A read never joins a round that is already in flight, because the index of
-//! that round may be older than the read. Raft drops rounds silently (no leader, a new term), so an
-//! unanswered round is repeated after a while under a new context.
+//! that round may be older than the read. The answer to a round also serves the reads of all earlier
+//! rounds, because those were waiting too.
+//!
+//! Raft drops rounds silently, so a further round follows one that is overdue. The overdue one stays
+//! valid: on a slow link every round is overdue. Each has its own context, because a late answer to a
+//! heartbeat would confirm a repeated one.
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 
@@ -35,6 +39,8 @@ struct Round {
     context: Vec<u8>,
     reads: Vec<Read>,
     born: u64,
+    /// Whether raft may have dropped it.
+    is_overdue: bool,
 }
 
 /// Waiting reads, each in exactly one stage.
@@ -79,14 +85,14 @@ impl Reads {
     }
 
     /// Returns whether reads wait for a round.
-    pub fn has_queued(&self) -> bool {
-        !self.queued.is_empty()
+    pub fn needs_round(&self) -> bool {
+        !self.queued.is_empty() || self.rounds.back().is_some_and(|round| round.is_overdue)
     }
 
     /// Begins a round for all queued reads. Returns the context for raft's ReadIndex request, which
     /// is unique to this member and this start of the process.
     pub fn begin_round(&mut self, now: u64) -> Option<Vec<u8>> {
-        if self.queued.is_empty() || self.rounds.len() >= MAX_ROUNDS {
+        if !self.needs_round() || self.rounds.len() >= MAX_ROUNDS {
             return None;
         }
         self.sequence += 1;
@@ -95,16 +101,20 @@ impl Reads {
             .flat_map(|number| number.to_be_bytes())
             .collect();
         let reads = std::mem::take(&mut self.queued);
-        self.rounds.push_back(Round { context: context.clone(), reads, born: now });
+        self.rounds.push_back(Round {
+            context: context.clone(),
+            reads,
+            born: now,
+            is_overdue: false,
+        });
         Some(context)
     }
 
     /// Records that raft confirmed the round with this context at `index`.
     pub fn confirm(&mut self, context: &[u8], index: u64) {
-        if let Some(at) = self.rounds.iter().position(|round| round.context == context)
-            && let Some(round) = self.rounds.remove(at)
-        {
-            self.confirmed.entry(index).or_default().extend(round.reads);
+        if let Some(at) = self.rounds.iter().position(|round| round.context == context) {
+            let reads = self.rounds.drain(..=at).flat_map(|round| round.reads);
+            self.confirmed.entry(index).or_default().extend(reads);
         }
     }
 
@@ -136,11 +146,25 @@ impl Reads {
         ready
     }
 
-    /// Queues again the reads of every round that began at or before tick `born`.
+    /// Asks for a further round if the newest one began at or before tick `born`.
     pub fn retry(&mut self, born: u64) {
-        while let Some(round) = self.rounds.pop_front_if(|round| round.born <= born) {
-            self.queued.extend(round.reads);
+        let Some(newest) = self.rounds.back_mut().filter(|round| round.born <= born) else {
+            return;
+        };
+        newest.is_overdue = true;
+        // The newest round makes room for the next, because the older ones are answered first.
+        if self.rounds.len() >= MAX_ROUNDS {
+            self.queued.extend(self.rounds.pop_back().into_iter().flat_map(|round| round.reads));
         }
+        // Cancelled reads need no further round.
+        if self.rounds.iter().all(|round| round.reads.is_empty()) {
+            self.rounds.clear();
+        }
+    }
+
+    /// Queues again the reads of all rounds, and ignores the answers to those.
+    pub fn requeue(&mut self) {
+        self.queued.extend(self.rounds.drain(..).flat_map(|round| round.reads));
     }
 
     /// Removes a read that nobody waits for any longer. Returns whether it was found.
@@ -263,10 +287,35 @@ mod tests {
         reads.retry(10);
         let second = reads.begin_round(11).unwrap();
         assert_ne!(first, second);
-        reads.confirm(&first, 3);
-        assert_eq!(reads.release(9), []);
+        assert_eq!(reads.begin_round(11), None);
         reads.confirm(&second, 3);
         assert_eq!(reads.release(9), [id(1)]);
+        assert!(reads.rounds.is_empty());
+    }
+
+    #[test]
+    fn a_late_answer_serves_the_reads_of_its_own_round_and_no_later_ones() {
+        let mut reads = Reads::new(1, 9);
+        reads.push(read(1));
+        let first = reads.begin_round(0).unwrap();
+        reads.push(read(2));
+        reads.retry(0);
+        reads.begin_round(5).unwrap();
+        reads.confirm(&first, 3);
+        assert_eq!(reads.release(9), [id(1)]);
+    }
+
+    #[test]
+    fn lost_rounds_are_repeated_within_their_limit_until_nobody_waits() {
+        let mut reads = Reads::new(1, 9);
+        reads.push(read(1));
+        for now in 0..2 * MAX_ROUNDS as u64 {
+            assert!(reads.begin_round(now).is_some() && reads.rounds.len() <= MAX_ROUNDS);
+            reads.retry(now);
+        }
+        assert!(reads.cancel(&id(1)));
+        reads.retry(u64::MAX);
+        assert_eq!(reads.begin_round(u64::MAX), None);
     }
 
     #[test]

@@ -324,7 +324,7 @@ impl<E: Engine> Replica<E> {
             slog::info!(self.logger, "lost the leader of term {}", self.told.term);
         }
         // Raft drops its ReadIndex rounds at every change of role.
-        self.reads.retry(self.now);
+        self.reads.requeue();
         self.move_fence();
         self.told = role;
         effects.push(Effect::Role(role));
