@@ -21,7 +21,7 @@ use std::{
 use clap::{
     Arg, ArgMatches, Command, CommandFactory as _, FromArgMatches as _,
     builder::Resettable,
-    error::{ContextKind, ContextValue},
+    error::{ContextKind, ContextValue, ErrorKind},
     parser::ValueSource,
 };
 
@@ -113,8 +113,7 @@ impl Settings {
         line.extend(typed::clean(command, typed)?);
 
         let mut parser = without_environment(Cli::command());
-        let mut matches = parser.try_get_matches_from_mut(&line)?;
-        let found = innermost(&matches).clone();
+        let found = innermost(&parse_incomplete(&mut parser, &line)?).clone();
         let mut from_environment = Vec::new();
         let known = [known_variables(&defined), vec![endpoints::ENDPOINT]].concat();
         let mut warnings = variables::unknown(&known, &environment);
@@ -140,10 +139,10 @@ impl Settings {
             }
             // All earlier arguments have already been parsed, so an error is about this one.
             line.insert(names, with_value(option, &set));
-            let parsed = parser.try_get_matches_from_mut(&line);
-            matches = parsed.map_err(|error| named(error, variable))?;
+            parse_incomplete(&mut parser, &line).map_err(|error| named(error, variable))?;
             from_environment.push((format!("--{option}"), variable.to_owned()));
         }
+        let mut matches = parser.try_get_matches_from_mut(&line)?;
         let slips = durations::slips(command, innermost(&matches));
         let cli = Cli::from_arg_matches_mut(&mut matches).map_err(|e| e.format(&mut parser))?;
         // A node and the load generator judge their durations themselves.
@@ -209,6 +208,16 @@ fn known_variables(command: &Command) -> Vec<&str> {
 /// them uncleaned, and for a subcommand also those of a node.
 fn without_environment(command: Command) -> Command {
     command.mut_args(|arg| arg.env(Resettable::Reset)).mut_subcommands(without_environment)
+}
+
+/// Parses a command line that may lack a required option, because a variable can still supply that.
+fn parse_incomplete(parser: &mut Command, line: &[OsString]) -> Result<ArgMatches, clap::Error> {
+    match parser.try_get_matches_from_mut(line) {
+        Err(error) if error.kind() == ErrorKind::MissingRequiredArgument => {
+            without_environment(Cli::command()).ignore_errors(true).try_get_matches_from(line)
+        }
+        parsed => parsed,
+    }
 }
 
 /// Returns the matches of the innermost subcommand, which is the one that runs.

@@ -387,6 +387,17 @@ fn service_variables_of_kubernetes_are_ignored() {
 }
 
 #[test]
+fn a_variable_supplies_a_required_option() {
+    let import = ["snapshot", "import", "none"];
+    let output = run(&import, &[("METASTORE_OUTPUT", "json")]);
+    assert_eq!(output.status.code(), Some(2));
+    assert!(stderr(&output).contains("--data-dir <DIR>"), "{}", stderr(&output));
+
+    let output = run(&import, &[("METASTORE_DATA_DIR", "~/new")]);
+    assert!(stderr(&output).contains("--data-dir `~/new` begins with ~"), "{}", stderr(&output));
+}
+
+#[test]
 fn misspelt_environment_variable_causes_a_warning_with_a_suggestion() {
     for arguments in [&["--id", "9"][..], &["snapshot", "status", "none.db"]] {
         let output = run(arguments, &[("METASTORE_DATADIR", "/x"), ("OTHER_DATADIR", "/x")]);
