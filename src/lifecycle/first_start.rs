@@ -342,7 +342,11 @@ impl Lifecycle {
         effects.push(Effect::Wait(match listed.first() {
             Some((url, peer)) => advice::not_added(id, url, peer),
             None => {
-                let others = self.bootstrap.others().into_iter().map(|(id, url)| {
+                let own_urls = self.own_urls();
+                let mut others = self.bootstrap.others();
+                let contacts = self.contacts.iter().filter(|it| !own_urls.contains(&it.url));
+                others.extend(contacts.map(|it| (it.id, it.url.clone())));
+                let others = others.into_iter().map(|(id, url)| {
                     format!("member {} at {url}: {}", id_text(id), silence(survey, &url))
                 });
                 format!("joining: waiting for {}", Vec::from_iter(others).join("; "))

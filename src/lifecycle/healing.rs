@@ -1,6 +1,6 @@
 //! The applicant's side of `--auto-replace`: a member without usable data asks for a new place.
 //!
-//! It changes nothing on its disk before a leader has [admitted](super::Admissions) it. By then a
+//! It leaves its data as they are until a leader has [admitted](super::Admissions) it. By then a
 //! quorum has removed its former id, and so holds every entry that was committed with that member's
 //! help. The member then sets its data aside, stores its new id, and starts again to join.
 
@@ -210,6 +210,9 @@ impl Lifecycle {
             peer_urls: applicant.peer_urls.clone(),
             ticket: self.ticket,
         };
+        // The leader first removes the former id, and from then on nobody calls here. After a crash, only
+        // the contacts lead this member back, and keep it from founding a cluster.
+        self.remember_side(mutant!(ApplyWithoutContacts, leader, &own), effects);
         effects.push(Effect::AskForAdmission((*url).clone(), application));
         self.asked = Some(Report::clone(leader));
     }

@@ -126,10 +126,10 @@ impl Lifecycle {
         self.set_contacts(unlisted.cloned().collect(), effects);
     }
 
-    /// Adds the members that a rival lists to the contacts.
-    fn remember_side(&mut self, rival: &Report, effects: &mut Vec<Effect>) {
+    /// Adds the members that a peer lists, and this member does not, to the contacts.
+    pub(super) fn remember_side(&mut self, peer: &Report, effects: &mut Vec<Effect>) {
         let listed = self.listed_urls();
-        let unlisted = entries(&rival.members().members).filter(|it| !listed.contains(&it.url));
+        let unlisted = entries(&peer.members().members).filter(|it| !listed.contains(&it.url));
         self.remember(unlisted, effects);
     }
 

@@ -11,7 +11,7 @@ use metastore::{
 use super::{
     admission::applicant,
     disk::{Data, Disk},
-    world::{Partition, World, listed, url},
+    world::{Partition, World, listed, machine_at, url},
 };
 
 /// Number of rounds in which every doubt ends or begins, and every start gets as far as it can.
@@ -155,7 +155,9 @@ impl World {
                 if self.machines[at].has_crashed {
                     self.start(at);
                 }
-                self.survey(at);
+                if !self.is_settled(at) {
+                    self.survey(at);
+                }
                 // The other members open their streams when they try to commit.
                 if !self.takes_part(at) {
                     self.open_streams(at);
@@ -166,6 +168,26 @@ impl World {
                 return;
             }
         }
+    }
+
+    /// Returns whether the program would make no survey, because the member has a leader and streams to
+    /// all its peers. It then calls nobody else, not even the machines in its flags.
+    fn is_settled(&mut self, at: usize) -> bool {
+        let Some(own) = self.data(at).filter(|_| self.takes_part(at)) else { return false };
+        let is_linked = |member: &Member| {
+            let peer = machine_at(&member.peer_url);
+            let is_current = |data: &Data| {
+                data.identity.member_id == member.id && data.durable_state() == own.durable_state()
+            };
+            self.reaches(at, peer)
+                && self.takes_part(peer)
+                && self.data(peer).is_some_and(|it| is_current(it) && Self::are_allies(own, it))
+        };
+        // The calls of an etcd reach a process with its survey.
+        own.members().members.iter().all(is_linked)
+            && !self.all().any(|peer| self.reaches_etcd(at, peer))
+            && self.process_mut(at).has_leader
+            && !self.lifecycle(at).is_watchful()
     }
 
     /// Returns whether all processes are voters with one log, which saves most rounds.

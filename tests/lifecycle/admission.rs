@@ -53,7 +53,8 @@ impl World {
         })
     }
 
-    /// Answers an applicant as the peer service does.
+    /// Answers an applicant as the peer service does. Each change counts as a durable step of the
+    /// applicant, whose crash ends the call.
     pub fn admit(
         &mut self,
         host: usize,
@@ -78,6 +79,9 @@ impl World {
                 AdmissionStep::Propose(op) => {
                     self.check_change(host, &op);
                     self.commit_with_alarms(host, |members, alarms| apply(op, members, alarms));
+                    if self.burn_fuse(machine_at(&application.peer_urls[0]), 1) {
+                        break;
+                    }
                 }
             }
         }

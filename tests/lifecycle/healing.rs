@@ -399,6 +399,31 @@ fn a_lone_founder_that_was_wiped_stops_when_its_cluster_returns() {
 }
 
 #[test]
+fn a_lone_founder_that_crashes_during_its_admission_still_heals() {
+    for is_unanimous in [true, false] {
+        let mut stopped = grown(healing((3, 1, is_unanimous)));
+        apply(&mut stopped, Action::Stop, 0);
+        let mut healed = stopped.clone();
+        apply(&mut healed, Action::Wipe, 0);
+        assert!(healed.is_whole());
+        stopped.check_interruptions(Action::Wipe, 0, &healed);
+    }
+}
+
+#[test]
+fn an_applicant_that_restarts_alone_waits_for_the_members_that_it_has_asked() {
+    let mut world = grown(healing((3, 1, false)));
+    (1..3).for_each(|at| world.machines[at].flags.applicant = None);
+    apply(&mut world, Action::Wipe, 0);
+    assert!(world.process_mut(0).warning.contains("without --auto-replace"));
+    world.stop_all();
+    apply(&mut world, Action::Start, 0);
+    assert!(world.data(0).is_none(), "rule 9");
+    let reason = &world.process_mut(0).wait_reason;
+    assert!(reason.contains(&url(1)) && !reason.contains(&url(0)), "rule 3: {reason}");
+}
+
+#[test]
 fn members_that_have_joined_a_wiped_founder_stop_with_it() {
     let mut world = grown(healing((5, 1, true)));
     assert!(world.act(Action::Remove, 3) && world.act(Action::Remove, 4));

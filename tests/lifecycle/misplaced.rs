@@ -65,12 +65,14 @@ fn a_member_that_awaits_its_force_completes_no_quorum() {
 }
 
 #[test]
-fn a_wiped_founder_is_found_by_the_flags_after_its_removal() {
+fn the_flags_lead_to_a_removed_and_wiped_founder_when_a_member_restarts() {
     let mut world = founded(1, false);
     (1..3).for_each(|at| apply(&mut world, Action::Add, at));
     apply(&mut world, Action::Remove, 0);
     apply(&mut world, Action::Wipe, 0);
-    world.settle();
+    assert!(world.serves(0), "a steady cluster calls nobody outside of its list");
+    apply(&mut world, Action::Stop, 1);
+    apply(&mut world, Action::Start, 1);
     assert!(!world.serves(0) && world.serves(1) && world.serves(2), "rule 1");
 }
 

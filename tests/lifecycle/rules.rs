@@ -273,11 +273,16 @@ impl World {
     }
 
     /// Checks rule 5: if an action makes a machine serve, then so it does with a crash after any of
-    /// its durable steps. `self` is the world before the action.
+    /// its durable steps, and with the same peers. `self` is the world before the action.
     pub fn check_interruptions(&self, action: Action, at: usize, after: &Self) {
         if !after.serves(at) {
             return;
         }
+        let is_peer = |world: &Self, other: usize| {
+            world.data(at).zip(world.data(other)).is_some_and(|(a, b)| Self::are_allies(a, b))
+        };
+        let peers = self.all().filter(|other| self.serves(*other) && is_peer(after, *other));
+        let peers = Vec::from_iter(peers);
         for steps in 0..MAX_STEPS {
             let mut world = self.clone();
             world.machines[at].fuse = Some(steps);
@@ -290,6 +295,10 @@ impl World {
             assert!(
                 world.serves(at),
                 "rule 5: {at} does not recover from a crash after {steps} steps"
+            );
+            assert!(
+                peers.iter().all(|other| is_peer(&world, *other)),
+                "rule 5: {at} leaves its cluster with a crash after {steps} steps"
             );
         }
     }

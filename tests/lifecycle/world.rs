@@ -266,7 +266,7 @@ impl World {
         lacks_dns && !self.machines[from].is_cut_off && calls
     }
 
-    fn reaches_etcd(&self, from: usize, to: usize) -> bool {
+    pub fn reaches_etcd(&self, from: usize, to: usize) -> bool {
         let etcd = &self.machines[to];
         etcd.runs_etcd && etcd.is_cut_off == self.machines[from].is_cut_off
     }
@@ -440,6 +440,8 @@ impl World {
             }
             Effect::AskToBind(host, incarnation) => {
                 let answer = self.bind(machine_at(&host), self.machines[at].id(), incarnation);
+                // The binding is durable on the others, also if its answer is lost.
+                self.burn_fuse(at, 1);
                 let members = answer.members.clone();
                 self.deliver(at, Event::BindAnswered(host, Ok(answer)));
                 if let Some((data, members)) = self.machines[at].disk.data.as_mut().zip(members) {
@@ -468,8 +470,7 @@ impl World {
                 self.deliver(at, Event::Declined(record, declined));
             }
             durable => {
-                self.burn_fuse(at, 0);
-                if self.machines[at].process.is_some() {
+                if !self.burn_fuse(at, 0) {
                     self.write(at, durable);
                     self.burn_fuse(at, 1);
                 }
@@ -477,15 +478,16 @@ impl World {
         }
     }
 
-    /// Counts durable steps, and crashes the process once its fuse has burnt down.
-    fn burn_fuse(&mut self, at: usize, steps: usize) {
+    /// Counts durable steps, and crashes the process once its fuse has burnt down. Returns whether it did.
+    pub fn burn_fuse(&mut self, at: usize, steps: usize) -> bool {
         let machine = &mut self.machines[at];
-        machine.fuse = machine.fuse.map(|fuse| fuse - steps);
-        if machine.fuse == Some(0) {
-            machine.fuse = None;
+        machine.fuse = machine.fuse.map(|fuse| fuse.saturating_sub(steps));
+        let has_burnt_down = machine.fuse.take_if(|fuse| *fuse == 0).is_some();
+        if has_burnt_down {
             machine.process = None;
             machine.has_crashed = true;
         }
+        has_burnt_down
     }
 
     fn write(&mut self, at: usize, effect: Effect) {

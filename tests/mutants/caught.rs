@@ -305,6 +305,7 @@ impl Check {
             | Mutant::DisplaceRunningMember
             | Mutant::ReplaceWithoutQuorum
             | Mutant::ReplaceTwoAtOnce
+            | Mutant::ApplyWithoutContacts
             | Mutant::FoundWithoutAll => Self::Healing,
             Mutant::FollowWithoutAll | Mutant::IgnoreDamagedLineage => Self::MixedFlags,
             Mutant::ForgetRestoredFounder | Mutant::ForgetStreamLineage => Self::Losses,

@@ -202,6 +202,8 @@ mutants! {
     FoundWithoutAll,
     /// With `--auto-replace`, an empty founder completes a quorum while a voter is absent.
     FollowWithoutAll,
+    /// A member asks for admission before it has stored where its cluster is.
+    ApplyWithoutContacts,
     /// An empty founder passes for a late one although damaged data know its earlier incarnation.
     IgnoreDamagedLineage,
     /// An empty founder takes part although it has waited for a restored one.

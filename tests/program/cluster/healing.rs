@@ -78,6 +78,33 @@ async fn a_wiped_member_comes_back_in_the_same_process_and_keeps_its_new_id() {
 }
 
 #[tokio::test]
+async fn a_lone_founder_that_is_killed_half_way_through_its_admission_founds_nothing() {
+    let mut cluster = Cluster::start_with(1, &[]).await;
+    cluster.http(1).put("key", "value").await;
+    for id in 2..=3 {
+        cluster.join(id, 1).await;
+    }
+    // Its peers refuse it for now, which lets the test make the leader's first change.
+    cluster.node_mut(1).set(HEAL.0, HEAL.1);
+    let data_dir = cluster.dir().join("new-disk");
+    cluster.node_mut(1).set("--data-dir", data_dir.to_string_lossy());
+    cluster.node_mut(1).kill();
+    cluster.node_mut(1).spawn();
+    cluster.node(1).wait_log("the leader runs without --auto-replace").await;
+    cluster.node_mut(1).kill();
+    cluster.http(2).remove_member(1).await;
+    for id in 2..=3 {
+        cluster.node_mut(id).kill();
+        cluster.node_mut(id).set(HEAL.0, HEAL.1);
+    }
+
+    cluster.node_mut(1).spawn();
+    cluster.node(1).wait_log("joining: waiting for member").await;
+    cluster.spawn_all();
+    healed(&cluster, 1, 1).await;
+}
+
+#[tokio::test]
 async fn a_wiped_founder_heals_once_it_lists_an_added_member_in_its_directory() {
     let mut cluster = start(3, &[]).await;
     // The added member may become the leader, and then has to admit the founder.
