@@ -65,7 +65,7 @@ fn a_member_that_awaits_its_force_completes_no_quorum() {
 }
 
 #[test]
-fn the_flags_lead_to_a_removed_and_wiped_founder_when_a_member_restarts() {
+fn the_flags_lead_to_a_removed_and_wiped_founder_once_a_member_is_down() {
     let mut world = founded(1, false);
     (1..3).for_each(|at| apply(&mut world, Action::Add, at));
     apply(&mut world, Action::Remove, 0);

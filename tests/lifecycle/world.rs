@@ -51,6 +51,8 @@ pub struct Process {
 #[derive(Debug, Clone)]
 pub struct Machine {
     pub flags: Options,
+    /// Whether it has etcd's command line, which reads `--initial-cluster` only before it has an id.
+    pub starts_as_etcd: bool,
     pub disk: Disk,
     pub process: Option<Process>,
     /// Copy of the disk, with the flags of its time.
@@ -92,6 +94,10 @@ impl Machine {
             stored.agreement = Agreement { incarnation: seed, ..Agreement::default() };
             stored.contacts.extend(listed(&data.members()));
             stored.marks.clear();
+        }
+        let has_data = self.disk.data.is_some() || self.disk.damaged.is_some();
+        if self.starts_as_etcd && (has_data || self.disk.assigned_id.is_some()) {
+            options.listed.clear();
         }
         (options, stored)
     }
@@ -177,6 +183,7 @@ impl World {
             let id = member(at).id;
             Machine {
                 flags: Options { id, listed, plan, force: false, applicant: None, seed: 0 },
+                starts_as_etcd: !is_unanimous,
                 disk: Disk::default(),
                 process: None,
                 copy: None,
