@@ -113,6 +113,7 @@ impl Settings {
         line.extend(typed::clean(command, typed)?);
 
         let mut parser = without_environment(Cli::command());
+        let typed_error = parser.try_get_matches_from_mut(&line).err();
         let found = innermost(&parse_incomplete(&mut parser, &line)?).clone();
         let mut from_environment = Vec::new();
         let known = [known_variables(&defined), vec![endpoints::ENDPOINT]].concat();
@@ -142,7 +143,9 @@ impl Settings {
             parse_incomplete(&mut parser, &line).map_err(|error| named(error, variable))?;
             from_environment.push((format!("--{option}"), variable.to_owned()));
         }
-        let mut matches = parser.try_get_matches_from_mut(&line)?;
+        // The usage in a later error would show the options of the variables as if they were required.
+        let parsed = parser.try_get_matches_from_mut(&line);
+        let mut matches = parsed.map_err(|error| typed_error.unwrap_or(error))?;
         let slips = durations::slips(command, innermost(&matches));
         let cli = Cli::from_arg_matches_mut(&mut matches).map_err(|e| e.format(&mut parser))?;
         // A node and the load generator judge their durations themselves.

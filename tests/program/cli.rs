@@ -391,7 +391,7 @@ fn a_variable_supplies_a_required_option() {
     let import = ["snapshot", "import", "none"];
     let output = run(&import, &[("METASTORE_OUTPUT", "json")]);
     assert_eq!(output.status.code(), Some(2));
-    assert!(stderr(&output).contains("--data-dir <DIR>"), "{}", stderr(&output));
+    assert_eq!(stderr(&output), stderr(&run(&import, &[])));
 
     let output = run(&import, &[("METASTORE_DATA_DIR", "~/new")]);
     assert!(stderr(&output).contains("--data-dir `~/new` begins with ~"), "{}", stderr(&output));
