@@ -341,17 +341,23 @@ impl Lifecycle {
         }
         effects.push(Effect::Wait(match listed.first() {
             Some((url, peer)) => advice::not_added(id, url, peer),
-            None => {
-                let own_urls = self.own_urls();
-                let mut others = self.bootstrap.others();
-                let contacts = self.contacts.iter().filter(|it| !own_urls.contains(&it.url));
-                others.extend(contacts.map(|it| (it.id, it.url.clone())));
-                let others = others.into_iter().map(|(id, url)| {
-                    format!("member {} at {url}: {}", id_text(id), silence(survey, &url))
-                });
-                format!("joining: waiting for {}", Vec::from_iter(others).join("; "))
-            }
+            None => self.describe_awaited(survey),
         }));
+    }
+
+    /// Returns the members that a joiner waits for, each with the reason why it does not count.
+    fn describe_awaited(&self, survey: &Survey) -> String {
+        let own_urls = self.own_urls();
+        let mut others = self.bootstrap.others();
+        let contacts = self.contacts.iter().filter(|it| !own_urls.contains(&it.url));
+        others.extend(contacts.map(|it| (it.id, it.url.clone())));
+        let mut parts = Vec::from_iter(others.into_iter().map(|(id, url)| {
+            format!("member {} at {url}: {}", id_text(id), silence(survey, &url))
+        }));
+        if self.heals() && !self.contacts.is_empty() {
+            parts.push(advice::HAS_APPLIED.to_owned());
+        }
+        format!("joining: waiting for {}", parts.join("; "))
     }
 
     /// Asks for the binding, if the others would find this member at the URL they have added.

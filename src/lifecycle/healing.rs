@@ -210,9 +210,13 @@ impl Lifecycle {
             peer_urls: applicant.peer_urls.clone(),
             ticket: self.ticket,
         };
-        // The leader first removes the former id, and from then on nobody calls here. After a crash, only
-        // the contacts lead this member back, and keep it from founding a cluster.
-        self.remember_side(mutant!(ApplyWithoutContacts, leader, &own), effects);
+        // The leader first removes the former id, and from then on nobody calls here. So a member that knows
+        // its cluster only by calls needs contacts, or it would found another after a crash. Other members
+        // store none: contacts outlast a refusal, and operators correct only the flags.
+        let listed = self.listed_reports(survey);
+        if self.is_homeless() && !listed.iter().any(|(_, peer)| peer.is_on_side_of(leader)) {
+            self.remember_side(mutant!(ApplyWithoutContacts, leader, &own), effects);
+        }
         effects.push(Effect::AskForAdmission((*url).clone(), application));
         self.asked = Some(Report::clone(leader));
     }

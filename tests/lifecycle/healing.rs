@@ -421,6 +421,26 @@ fn an_applicant_that_restarts_alone_waits_for_the_members_that_it_has_asked() {
     assert!(world.data(0).is_none(), "rule 9");
     let reason = &world.process_mut(0).wait_reason;
     assert!(reason.contains(&url(1)) && !reason.contains(&url(0)), "rule 3: {reason}");
+    assert!(reason.ends_with("start it with an empty one"), "rule 3: {reason}");
+    apply(&mut world, Action::Wipe, 0);
+    assert!(world.serves(0), "rule 4: the advice does not work");
+}
+
+#[test]
+fn a_refusal_does_not_bind_an_applicant_whose_flags_name_the_cluster() {
+    for is_unanimous in [true, false] {
+        let mut world = grown(healing((3, 3, is_unanimous)));
+        (1..3).for_each(|at| world.machines[at].flags.applicant = None);
+        apply(&mut world, Action::Wipe, 0);
+        assert!(world.process_mut(0).warning.contains("without --auto-replace"));
+        assert_eq!(world.machines[0].disk.stored.contacts, []);
+
+        world.stop_all();
+        let mut world = world.with_healing();
+        (1..3).for_each(|at| apply(&mut world, Action::Wipe, at));
+        apply(&mut world, Action::Start, 0);
+        assert!(world.is_whole(), "the three found a new cluster");
+    }
 }
 
 #[test]
