@@ -38,9 +38,9 @@ pub(super) const JOIN_UNAVAILABLE: &str = "it takes no writes at the moment, and
     if they are lost, start the one with the newest data once with --force-new-cluster, and add this \
     member again";
 
-/// End of the reason for which a member waits for its contacts.
-pub(super) const HAS_APPLIED: &str = "this member has asked their cluster for a place; if that is gone \
-    for good, keep this member's directory aside, and start it with an empty one";
+/// End of a message about members that a member without data may know only as its contacts.
+pub(super) const HAS_APPLIED: &str = "this member has stored the members of a cluster that it has asked \
+    for a place; to forget them, keep this member's directory aside, and start it with an empty one";
 
 /// Reason why a peer reports no cluster although it may have the last copy.
 pub(crate) const DAMAGED_PEER: &str = "it has damaged data; keep them, and see its log";

@@ -351,13 +351,10 @@ impl Lifecycle {
         let mut others = self.bootstrap.others();
         let contacts = self.contacts.iter().filter(|it| !own_urls.contains(&it.url));
         others.extend(contacts.map(|it| (it.id, it.url.clone())));
-        let mut parts = Vec::from_iter(others.into_iter().map(|(id, url)| {
+        let causes = Vec::from_iter(others.into_iter().map(|(id, url)| {
             format!("member {} at {url}: {}", id_text(id), silence(survey, &url))
         }));
-        if self.heals() && !self.contacts.is_empty() {
-            parts.push(advice::HAS_APPLIED.to_owned());
-        }
-        format!("joining: waiting for {}", parts.join("; "))
+        self.with_remedy_for_contacts(format!("joining: waiting for {}", causes.join("; ")))
     }
 
     /// Asks for the binding, if the others would find this member at the URL they have added.

@@ -130,11 +130,18 @@ impl Lifecycle {
         if !has_quorum {
             effects.push(Effect::Warn(advice::no_quorum_to_join(witness, survey, self.damage())));
         } else if let Some(rival) = witnesses.iter().find(|peer| !peer.is_on_side_of(witness)) {
-            effects.push(Effect::Warn(advice::two_clusters(witness, rival)));
+            let why = self.with_remedy_for_contacts(advice::two_clusters(witness, rival));
+            effects.push(Effect::Warn(why));
         } else {
             self.apply(witness, survey, effects);
         }
         false
+    }
+
+    /// Adds the way to get rid of stored contacts, which no change of the flags does.
+    pub(super) fn with_remedy_for_contacts(&self, why: String) -> String {
+        let has_applied = self.heals() && self.damage().is_none() && !self.contacts.is_empty();
+        if has_applied { format!("{why}; {}", advice::HAS_APPLIED) } else { why }
     }
 
     /// Returns the reports of members whose cluster may be this member's: it lists them, or they
@@ -213,8 +220,10 @@ impl Lifecycle {
         // The leader first removes the former id, and from then on nobody calls here. So a member that knows
         // its cluster only by calls needs contacts, or it would found another after a crash. Other members
         // store none: contacts outlast a refusal, and operators correct only the flags.
+        let is_current =
+            |peer: &Report| peer.is_on_side_of(leader) && !leader.has_removed(peer.hello.member_id);
         let listed = self.listed_reports(survey);
-        if self.is_homeless() && !listed.iter().any(|(_, peer)| peer.is_on_side_of(leader)) {
+        if self.is_homeless() && !listed.iter().any(|(_, peer)| is_current(peer)) {
             self.remember_side(mutant!(ApplyWithoutContacts, leader, &own), effects);
         }
         effects.push(Effect::AskForAdmission((*url).clone(), application));
