@@ -79,13 +79,14 @@ async fn a_wiped_member_comes_back_in_the_same_process_and_keeps_its_new_id() {
 
 #[tokio::test]
 async fn a_lone_founder_that_is_killed_half_way_through_its_admission_founds_nothing() {
-    let mut cluster = Cluster::start_with(1, &[]).await;
+    let mut cluster = Cluster::start(1).await;
     cluster.http(1).put("key", "value").await;
     for id in 2..=3 {
         cluster.join(id, 1).await;
     }
     // Its peers refuse it for now, which lets the test make the leader's first change.
     cluster.node_mut(1).set(HEAL.0, HEAL.1);
+    // A wipe would leave it beside the directories of unlisted members, where a sole founder ends.
     let data_dir = cluster.dir().join("new-disk");
     cluster.node_mut(1).set("--data-dir", data_dir.to_string_lossy());
     cluster.node_mut(1).kill();

@@ -99,12 +99,12 @@ async fn start_behind_relays(
 }
 
 /// Pauses the first member that grants the request of `caller`. Checks that the caller gives its call
-/// up, and becomes a voter under the granted id without that member.
+/// up, and becomes a voter under the granted id without that member. Returns that member's id.
 async fn assert_goes_on_without_host(
     cluster: &mut Cluster,
     caller: u64,
     mut lost_grants: Receiver<LostGrant>,
-) {
+) -> u64 {
     eventually("a grant", async || (!lost_grants.is_empty()).then_some(())).await;
     // Closing it while it is full lets all later grants pass.
     lost_grants.close();
@@ -122,6 +122,7 @@ async fn assert_goes_on_without_host(
     let learners = Vec::from_iter(members.iter().map(|(_, _, is_learner)| *is_learner));
     assert_eq!(learners, [false; 4], "{members:?}");
     cluster.assert_same_state().await;
+    host
 }
 
 #[tokio::test]
@@ -138,14 +139,17 @@ async fn a_joiner_whose_host_falls_silent_joins_through_another_member() {
     cluster.node_mut(4).set("--cluster", format!("{list},4={own_url}"));
     cluster.node_mut(4).spawn();
 
-    assert_goes_on_without_host(&mut cluster, 4, lost_grants).await;
+    let host = assert_goes_on_without_host(&mut cluster, 4, lost_grants).await;
+    let members = cluster.http(4).members().await;
+    let (_, relay, _) = members.iter().find(|(id, ..)| *id == host).expect("the host");
+    cluster.node(4).wait_log(&format!("the cluster at {relay}: it has stopped answering")).await;
 }
 
 #[tokio::test]
 async fn an_applicant_whose_leader_falls_silent_gets_the_same_id_from_the_next() {
     let granted_id: GrantedId =
         |body| Some(Admission::decode(body).ok()?.member_id).filter(|id| *id != 0);
-    // Of the three voters that the removal leaves, two can elect the next leader.
+    // The removal leaves three voters, so two can elect the next leader.
     let mut cluster = Cluster::new(4);
     (1..=4).for_each(|id| cluster.node_mut(id).set("--auto-replace", "true"));
     let (_, lost_grants) =
