@@ -1,7 +1,10 @@
 //! Gathers the evidence for [`Admissions`], and carries out its steps.
 
+use std::sync::Arc;
+
 use parking_lot::Mutex;
 use slog::Logger;
+use tokio_util::sync::CancellationToken;
 
 use super::{Handle, handle::Running, start::driver::Driver};
 use crate::{
@@ -21,20 +24,28 @@ pub(super) struct AdmissionDesk {
     /// `None` without `--auto-replace`.
     admissions: Option<Mutex<Admissions>>,
     /// Held during a whole admission, so that each decides on the result of the one before.
-    turn: tokio::sync::Mutex<()>,
+    turn: Arc<tokio::sync::Mutex<()>>,
     /// Whether applicants must show a certificate, even while the port accepts plain connections.
     needs_certificate: bool,
     client: PeerClient,
+    /// Ends an admission when the node stops.
+    cancel: CancellationToken,
     logger: Logger,
 }
 
 impl AdmissionDesk {
-    pub fn new(config: &Config, client: PeerClient, logger: Logger) -> Self {
+    pub fn new(
+        config: &Config,
+        client: PeerClient,
+        cancel: CancellationToken,
+        logger: Logger,
+    ) -> Self {
         Self {
             admissions: config.healing.as_ref().map(|it| Mutex::new(Admissions::new(it.limit))),
-            turn: tokio::sync::Mutex::default(),
+            turn: Arc::default(),
             needs_certificate: config.tls.peer.trusted_ca_file.is_some(),
             client,
+            cancel,
             logger,
         }
     }
@@ -55,14 +66,13 @@ impl AdmissionDesk {
 
     /// Gives an applicant a place in the cluster. The error says why not.
     pub async fn admit(
-        &self,
-        handle: &Handle,
-        lifecycle: &Driver,
+        self: Arc<Self>,
+        handle: Handle,
+        lifecycle: Arc<Driver>,
         application: Application,
         has_certificate: bool,
     ) -> Result<Admission, String> {
-        let admissions =
-            self.admissions.as_ref().ok_or("the leader runs without --auto-replace")?;
+        self.admissions()?;
         if self.needs_certificate && !has_certificate {
             let why = "the leader admits only members with a peer certificate, which they can show \
                        only if its peer URL is an https one";
@@ -72,13 +82,36 @@ impl AdmissionDesk {
         let application = Application { peer_urls, ..application };
         let ticket_at_url = self.ticket_at(&application.peer_urls[0]).await?;
 
-        let _turn = self.turn.lock().await;
+        // A caller that hangs up drops this future, so the steps get a task of their own. After the removal
+        // alone, nobody would call the applicant's URL, and a start without data there could found a
+        // second cluster. The turn comes first, so that there is only one such task.
+        let turn = Arc::clone(&self.turn).lock_owned().await;
+        let admission = tokio::spawn(async move {
+            let _turn = turn;
+            let steps = self.take_steps(&handle, &lifecycle, &application, ticket_at_url);
+            self.cancel.run_until_cancelled(steps).await
+        });
+        admission.await.ok().flatten().ok_or("the leader is stopping")?
+    }
+
+    fn admissions(&self) -> Result<&Mutex<Admissions>, &'static str> {
+        self.admissions.as_ref().ok_or("the leader runs without --auto-replace")
+    }
+
+    /// Carries out the steps of an admission, until the applicant is admitted or refused.
+    async fn take_steps(
+        &self,
+        handle: &Handle,
+        lifecycle: &Driver,
+        application: &Application,
+        ticket_at_url: u64,
+    ) -> Result<Admission, String> {
         for _ in 0..MAX_STEPS {
             handle.catch_up().await.map_err(|why| why.to_string())?;
             let evidence = evidence(handle, lifecycle, ticket_at_url)?;
-            let step = admissions.lock().decide(&application, &evidence);
+            let step = self.admissions()?.lock().decide(application, &evidence);
             match step {
-                AdmissionStep::Propose(op) => self.propose(handle, &application, op).await?,
+                AdmissionStep::Propose(op) => self.propose(handle, application, op).await?,
                 AdmissionStep::Refuse(why) => return Err(why),
                 AdmissionStep::Admit(member_id) => {
                     let members = Some(evidence.members);

@@ -220,10 +220,12 @@ impl Node {
         let removed = lifecycle.removed.subscribe();
         let client = PeerClient::with_connector(connect_timeout, connector)?;
         let client = client.sharing_pins_with(&handle.shared.client);
+        let cancel = CancellationToken::new();
+        let desk = AdmissionDesk::new(&config, client.clone(), cancel.clone(), logger.clone());
         let parts = Arc::new(Parts {
             handle: handle.clone(),
             clients: clients.clone(),
-            admissions: Arc::new(AdmissionDesk::new(&config, client.clone(), logger.clone())),
+            admissions: Arc::new(desk),
             client,
             dir,
             data_dir,
@@ -235,7 +237,7 @@ impl Node {
             acceptor,
             peer_port: OnceLock::new(),
             stop: CancellationToken::new(),
-            cancel: CancellationToken::new(),
+            cancel,
             start_task: TaskTracker::new(),
             threads: Mutex::default(),
             config,

@@ -101,8 +101,9 @@ impl PeerService for Service {
 
     fn admit(&self, application: Application, has_certificate: bool) -> BoxFuture<'_, Admission> {
         async move {
-            let admitted =
-                self.admissions.admit(&self.handle, &self.lifecycle, application, has_certificate);
+            let desk = Arc::clone(&self.admissions);
+            let lifecycle = Arc::clone(&self.lifecycle);
+            let admitted = desk.admit(self.handle.clone(), lifecycle, application, has_certificate);
             admitted.await.unwrap_or_else(|refusal| Admission { refusal, ..Admission::default() })
         }
         .boxed()

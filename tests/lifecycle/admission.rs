@@ -54,7 +54,7 @@ impl World {
     }
 
     /// Answers an applicant as the peer service does. Each change counts as a durable step of the
-    /// applicant, whose crash ends the call.
+    /// applicant. Its crash there ends the admission, as if the leader had failed at the same moment.
     pub fn admit(
         &mut self,
         host: usize,

@@ -13,6 +13,7 @@ pub mod forcing;
 mod founding;
 mod healing;
 mod identity;
+mod interrupted_joins;
 mod leadership;
 mod load;
 mod locks;
@@ -20,7 +21,6 @@ mod membership;
 pub mod older_copies;
 mod permissions;
 mod quota;
-mod silent_host;
 mod slow_requests;
 mod space;
 

@@ -1,17 +1,21 @@
-//! A member that falls silent after it has granted a join or an admission, and before its answer arrives.
+//! Joins and admissions during which the caller or its host fails.
 
-use std::{future::pending, io};
+use std::{future::pending, io, time::Duration};
 
 use metastore::proto::{Admission, JoinResponse, join_response::Refusal};
 use prost::Message;
 use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt, copy},
+    io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
     sync::mpsc::{self, Receiver, Sender},
+    time::sleep,
     try_join,
 };
 
 use crate::process::{Cluster, eventually};
+
+/// Delay of every request at a relay. It keeps the steps of an admission apart.
+const LATENCY: Duration = Duration::from_millis(50);
 
 /// Returns the id that the body of an answer grants to the caller, if it is such an answer.
 type GrantedId = fn(&[u8]) -> Option<u64>;
@@ -49,7 +53,11 @@ impl Relay {
         let (mut requests, mut to_caller) = caller.split();
         let (mut answers, mut to_peer) = peer.split();
         let pass_requests = async {
-            copy(&mut requests, &mut to_peer).await?;
+            let mut buffer = vec![0; 1 << 16];
+            while let length @ 1.. = requests.read(&mut buffer).await? {
+                sleep(LATENCY).await;
+                to_peer.write_all(&buffer[..length]).await?;
+            }
             to_peer.shutdown().await
         };
         let pass_answers = async {
@@ -159,4 +167,32 @@ async fn an_applicant_whose_leader_falls_silent_gets_the_same_id_from_the_next()
     cluster.node_mut(4).spawn();
 
     assert_goes_on_without_host(&mut cluster, 4, lost_grants).await;
+}
+
+#[tokio::test]
+async fn the_leader_finishes_the_admission_of_an_applicant_that_is_killed() {
+    let mut cluster = Cluster::new(3);
+    for id in 1..=3 {
+        cluster.node_mut(id).set("--auto-replace", "true");
+        // An election would end the admission too.
+        cluster.node_mut(id).set("--election-timeout", "3s");
+    }
+    start_behind_relays(&mut cluster, 3, "POST /raft/admission", |_| None).await;
+    cluster.lead(1).await;
+    let (_, url, _) = cluster.http(1).members().await.pop().expect("member 3");
+    cluster.node_mut(3).kill();
+    cluster.node_mut(3).wipe();
+    cluster.node_mut(3).spawn();
+    cluster.node(1).wait_log("asks for a new id; removing member 0x3").await;
+    cluster.node_mut(3).kill();
+
+    let successor = eventually("a learner at the applicant's URL", async || {
+        let mut members = cluster.http(1).members().await.into_iter();
+        members.find(|(_, listed, is_learner)| *listed == url && *is_learner).map(|(id, ..)| id)
+    })
+    .await;
+    cluster.node_mut(3).wipe();
+    cluster.node_mut(3).start().await;
+    assert_eq!(cluster.http(3).status("id").await, successor);
+    assert_eq!(cluster.http(3).get("key").await.as_deref(), Some("value"));
 }
