@@ -81,6 +81,10 @@ async fn members_with_their_own_salts_agree_on_one_hash_and_keep_their_term() {
                 .await;
         }
     }
+    // Each member of etcd 3.4 stores a hash for this user too, although none accepts the password.
+    etcdctl(&site, 0, "user add certified --no-password");
+    let unused = json!({"name": "certified", "password": "unused"});
+    assert!(site.call(0, "auth/user/changepw", unused).await["header"].is_object());
     for line in ["user add root:secret", "user grant-role root root", "auth enable"] {
         etcdctl(&site, 0, line);
     }

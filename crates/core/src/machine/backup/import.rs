@@ -278,6 +278,11 @@ pub(super) fn auth_records(
                 // Roles are looked up with a binary search.
                 user.roles.sort_unstable();
                 user.roles.dedup();
+                // After `user passwd`, each member of etcd 3.4 has a hash with its own salt even for a
+                // user without a password. No login uses it, and it would make the members differ.
+                if user.options.is_some_and(|options| options.no_password) {
+                    user.password.clear();
+                }
                 user.encode_to_vec()
             } else {
                 let mut role = Role::decode(&value[..]).map_err(|cause| at(&cause))?;
