@@ -41,7 +41,10 @@ use super::{
     data_dir::read_prepared_log,
     etcd_member::stored_member_id,
     markers::Marker,
-    start::restored::{check_no_restore, check_not_restoring, create_complete, remove_on_failure},
+    start::{
+        partial_dir::leftovers,
+        restored::{check_no_restore, check_not_restoring, create_complete, remove_on_failure},
+    },
 };
 use crate::{
     config::{ClusterEntry, MEMBER, member_data},
@@ -485,6 +488,10 @@ impl MemberDir {
         self.discard_earlier_conversion()?;
         self.check_unmixed(true)?;
         self.check_founding()?;
+        if self.converting().is_dir() {
+            // This refuses other people's files, which the deletion would take along.
+            leftovers(&self.converting())?;
+        }
         Step::Delete(self.converting()).run()?;
         make(&self.converting())?;
         self.commit_conversion()?;

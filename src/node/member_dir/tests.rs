@@ -183,7 +183,7 @@ fn an_uncommitted_conversion_of_either_layout_begins_again() {
     let home = TempDir::new().unwrap();
     let dir = MemberDir::new(home.path()).unwrap();
     create(&dir.member(), &[ETCD_DATABASE]);
-    create(&dir.converting(), &["half"]);
+    create(&dir.converting(), &["raft/half", "notes"]);
     create_member(&dir.root);
     let make = |target: &Path| {
         create(target, &["whole"]);
@@ -193,6 +193,10 @@ fn an_uncommitted_conversion_of_either_layout_begins_again() {
     assert!(refusal.what.contains("holds data of metastore, and restored data"), "{refusal}");
 
     reset_watermark(&dir.root);
+    let refusal = dir.convert(make).unwrap_err();
+    assert!(refusal.what.contains("notes lies among the files"), "{refusal}");
+
+    fs::remove_file(dir.converting().join("notes")).unwrap();
     dir.convert(make).unwrap();
     assert_eq!(Vec::from_iter(tree(&dir.data()).into_keys()), [IMPORTED, "whole"]);
     assert!(tree(&dir.root).keys().all(|path| path.starts_with(MEMBER)));

@@ -20,7 +20,7 @@ pub mod driver;
 pub mod interfaces;
 pub mod new_member;
 pub mod own_address;
-mod partial_dir;
+pub mod partial_dir;
 pub mod passwords;
 pub mod peer_port;
 pub mod peer_tls;

@@ -150,8 +150,8 @@ fn take_over(dir: &Path) -> Result<File, Fatal> {
     Ok(marker)
 }
 
-/// Deletes all files but the marker, unless a foreign one is among them.
-fn clear(dir: &Path) -> Result<(), Fatal> {
+/// Returns all files of a killed attempt but its marker. Fails if a foreign one is among them.
+pub(in crate::node) fn leftovers(dir: &Path) -> Result<Vec<PathBuf>, Fatal> {
     let listed = fs::read_dir(dir).and_then(|entries| entries.map(|it| Ok(it?.path())).collect());
     let mut files: Vec<PathBuf> = listed.map_err(|cause| unusable(dir, cause))?;
     files.retain(|file| !file.ends_with(UNFINISHED));
@@ -162,7 +162,12 @@ fn clear(dir: &Path) -> Result<(), Fatal> {
         let what = format!("{} lies among the files of a killed restore", foreign.display());
         return Err(Fatal::new(what, "move it away, and repeat the command"));
     }
-    for file in files {
+    Ok(files)
+}
+
+/// Deletes the [`leftovers`].
+fn clear(dir: &Path) -> Result<(), Fatal> {
+    for file in leftovers(dir)? {
         let deleted = if file.is_dir() { fs::remove_dir_all(file) } else { fs::remove_file(file) };
         deleted.map_err(|cause| unusable(dir, cause))?;
     }
