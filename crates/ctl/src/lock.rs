@@ -104,7 +104,7 @@ impl Lock {
         client.disconnect();
         client.timeout = client.timeout.min(ttl);
         if lease::release(client, id).await.is_err() && outcome.is_ok() {
-            note(&format!("the lock could not be released; it ends within {ttl:?}"));
+            note(&format!("the lock could not be released; it ends with its lease of {ttl:?}"));
         }
         outcome
     }

@@ -33,7 +33,8 @@ use crate::{
 pub(super) const LEASE_TTL_S: i64 = 60;
 
 /// Maximum number of attempts to leave the queue. If all fail, the end of the lease removes the
-/// key.
+/// key. A much later attempt could delete a lock that is held: etcd's client-side mutex takes over the
+/// key of its lease without writing it.
 const LEAVE_TRIES: u32 = 5;
 
 /// Ids of the two watches of a waiting client: on the key before its own, and on its own key.
