@@ -92,9 +92,10 @@ pub(super) fn removed_before(id: u64) -> Fatal {
 pub(super) fn other_origin(id: u64) -> Fatal {
     Fatal::new(
         format!("the cluster started from other data or other names than member {}", id_text(id)),
-        "to replace that cluster, stop all its members first; to join it, keep this data directory \
-         aside, and start with an empty one and --initial-cluster-state=existing (if this member has \
-         run there, remove it and add it again first)",
+        "keep any data of this member, which may be newer than the cluster's: compare the revisions of \
+         the imports or restores; to replace that cluster, stop all its members first; to join it, start \
+         with an empty directory and --initial-cluster-state=existing (if this member has run there, \
+         remove it and add it again first)",
     )
 }
 

@@ -28,12 +28,12 @@ use wal::Wal;
 const DATABASE: &str = "member/snap/db";
 
 /// Remedy for files that etcd did not close. etcd 3.4 stores its log position only with a key.
-const STOP_CLEANLY: &str =
-    "start the etcd cluster, put any key, stop it with SIGTERM, and import again";
+const STOP_CLEANLY: &str = "start the etcd cluster, put any key, stop it with SIGTERM, and import \
+    all members again, because earlier imports then lack writes";
 
 /// Remedy for a member that cannot be decoded. etcd stores URLs without a host or with an invalid port.
 const CORRECT_URL: &str = "start the etcd cluster, correct that member with `etcdctl member update` \
-    or remove it, put any key, stop all, and import again";
+    or remove it, put any key, stop all, and import all again, because earlier imports then lack writes";
 
 /// Start of the remedy for a log that may not be the one of the database.
 const CHECK_WAL_DIR: &str = "if etcd had a --wal-dir, give the same one; otherwise";

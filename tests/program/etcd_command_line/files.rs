@@ -77,6 +77,7 @@ async fn directories_that_etcdutl_restored_start_only_from_the_same_snapshot() {
     drop(empty);
     let _second = site.serve(1, &[]).await;
     site.refuses(2, &[], "the cluster started from other data").await;
+    site.logged(2, "which may be newer than the cluster's").await;
     site.refuses(2, &["--data-dir=empty", &list], "the cluster started from other data").await;
     let joined =
         site.serve(2, &["--data-dir=empty", &list, "--initial-cluster-state=existing"]).await;
@@ -162,6 +163,7 @@ async fn a_used_directory_of_etcd_is_refused_and_imported_without_a_loss() {
         refusal.contains("only in etcd's log") && !site.place.path("new").exists(),
         "{refusal}"
     );
+    assert!(refusal.contains("import all members again"), "{refusal}");
     let log = site.place.path("m0.etcd/member/wal");
     let name = "0000000000000000-0000000000000000.wal";
     fs::copy(log.join(name), site.place.path(name)).expect("a copy of the log");
