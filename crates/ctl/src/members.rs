@@ -2,13 +2,15 @@
 
 mod replace;
 
+use std::collections::BTreeSet;
+
 use metastore_proto::etcdserverpb::{
     Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
     MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest, MoveLeaderRequest,
     ResponseHeader,
 };
 pub use metastore_proto::id_text;
-use metastore_proto::is_small_id;
+use metastore_proto::{is_small_id, urls};
 use serde_json::{Value, json};
 
 use crate::{
@@ -83,6 +85,9 @@ impl Membership {
                 let new = Member { peer_ur_ls: peer_urls, is_learner, ..Member::default() };
                 let follow =
                     standby::replication(client).await?.unwrap_or_default().follow_option();
+                if let Some(added) = members.iter().find(|it| awaits_start(it, &new.peer_ur_ls)) {
+                    note_earlier_addition(added, &members, &follow);
+                }
                 return add(client, out, new, &follow).await;
             }
             Self::Replace { member, peer_url, yes } => {
@@ -220,6 +225,25 @@ async fn add(client: &mut Client, out: &mut Output, mut new: Member, follow: &st
         ));
     }
     out.report(&start, &json!({"id": id, "peer_urls": new.peer_ur_ls, "start": start}))
+}
+
+/// Returns whether a member was added at exactly these URLs, and has not started.
+fn awaits_start(member: &Member, peer_urls: &[String]) -> bool {
+    let typed = peer_urls.iter().filter_map(|url| urls::normalize(url).ok());
+    member.client_ur_ls.is_empty()
+        && BTreeSet::from_iter(typed) == member.peer_ur_ls.iter().cloned().collect()
+}
+
+/// Shows the start command again. The first addition may have been interrupted before it printed that,
+/// and the refusal of the second need not name the cause.
+fn note_earlier_addition(added: &Member, members: &[Member], follow: &str) {
+    let role = if added.is_learner { "learner" } else { "member" };
+    note(&format!(
+        "{role} {} is added at that URL already; unless it is joining, start it with an empty data \
+         directory, adding its options for clients and those of the other members:",
+        id_text(added.id)
+    ));
+    note(&(start_command(added, members) + follow));
 }
 
 /// Returns the line of shell that starts a new member, in the kind of options that its cluster has.

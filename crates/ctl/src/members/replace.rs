@@ -45,6 +45,8 @@ pub(super) async fn run(
         // The member may have returned while the question waited.
         check_stopped(client, old, may_be_etcd).await?;
     }
+    // The operator may interrupt at any moment, and a repetition would not find the member.
+    note(&format!("removing member {id}, then running `{}`", add_command(&new)));
     remove(client, old).await?;
     add_replacement(client, out, &id, &new, &replication.unwrap_or_default().follow_option()).await
 }
@@ -100,6 +102,12 @@ async fn is_running(client: &mut Client, member: &Member, may_be_etcd: bool) -> 
     }
 }
 
+/// Returns the command for the step that is left after the removal.
+fn add_command(new: &Member) -> String {
+    let role = if new.is_learner { " --learner" } else { "" };
+    format!("metastore member add {}{role}", new.peer_ur_ls.join(","))
+}
+
 /// Adds a member in place of a removed one. Waits for voters that have connected too recently to count
 /// as healthy.
 async fn add_replacement(
@@ -109,13 +117,11 @@ async fn add_replacement(
     new: &Member,
     follow: &str,
 ) -> Result<()> {
-    let role = if new.is_learner { " --learner" } else { "" };
-    let command = format!("metastore member add {}{role}", new.peer_ur_ls.join(","));
+    let command = add_command(new);
     let is_unhealthy = |error: &Error| error.says("unhealthy cluster");
     let deadline = Instant::now() + HEALTH_INTERVAL + client.timeout;
     let mut added = add(client, out, new.clone(), follow).await;
     if added.as_ref().is_err_and(is_unhealthy) {
-        // The operator may interrupt the wait, and then needs the remaining step.
         note(&format!("removed member {removed_id}; waiting until the voters allow `{command}`"));
     }
     while added.as_ref().is_err_and(is_unhealthy) && Instant::now() < deadline {

@@ -79,7 +79,13 @@ async fn the_printed_command_replaces_a_member() {
     }
     let taken = cluster.node(2).peer_url().replace(".1:", ".1:0");
     sh.fails(&format!("$M member replace 3 {taken}"), 1, "another member has");
-    let start = sh.ok("$M member replace 3").replacen("metastore", "$M", 1);
+    let (start, notes) = sh.start("$M member replace 3").ends(0);
+    let addition = format!("member add {}", cluster.node(3).peer_url());
+    assert!(notes.contains(&format!("removing member 3, then running `metastore {addition}`")));
+    // An operator who has interrupted the command repeats its last step.
+    let (_, notes) = sh.start(&format!("$M {addition}")).ends(1);
+    assert!(notes.contains("\nmetastore --id 4 --join --cluster "), "{notes}");
+    let start = start.replacen("metastore", "$M", 1);
     let dir = cluster.dir().display();
     let _new = sh.start(&format!("cd '{dir}' && exec {} 2>new.log", start.trim()));
     sh.until("$M status | grep '^4 .* follower'").await;
