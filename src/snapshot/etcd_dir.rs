@@ -1,7 +1,6 @@
 //! Imports a data directory of etcd, with its data, its members and their ids.
 
 mod membership;
-mod wal;
 
 use std::{
     fs::File,
@@ -19,10 +18,11 @@ use crate::{
     machine::{self, Imported, ObsoleteRecords, Revisions},
     node::{self, MemberDir},
     proto::Members,
-    storage::bolt::{Pair, Reader},
+    storage::{
+        bolt::{Pair, Reader},
+        etcd_wal::{self, Wal},
+    },
 };
-
-use wal::Wal;
 
 /// Path of etcd's database in its data directory.
 const DATABASE: &str = "member/snap/db";
@@ -172,7 +172,7 @@ impl EtcdDir {
 
     /// Returns whether a `--wal-dir` holds files of etcd's log, or is closed to this user as etcd leaves it.
     pub(crate) fn may_have_log(wal_dir: &Path) -> bool {
-        match wal::files(wal_dir) {
+        match etcd_wal::files(wal_dir) {
             Ok(files) => !files.is_empty(),
             Err(cause) => cause.kind() == ErrorKind::PermissionDenied,
         }

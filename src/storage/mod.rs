@@ -4,6 +4,7 @@
 //! the test suite in `conformance`.
 
 mod disk_space;
+pub(crate) mod etcd_wal;
 pub mod own_files;
 pub mod private;
 pub mod removal;

@@ -9,8 +9,14 @@ use std::{collections::BTreeMap, fs, path::Path};
 use prost::Message;
 use serde_json::Value;
 
-use super::wal::{ConfState, Snapshot, Wal};
-use crate::{proto::Member, storage::bolt::Pair, transport::JsonMember};
+use crate::{
+    proto::Member,
+    storage::{
+        bolt::Pair,
+        etcd_wal::{ConfState, Snapshot, Wal},
+    },
+    transport::JsonMember,
+};
 
 /// Content of a file `*.snap`.
 #[derive(Message)]
@@ -112,6 +118,16 @@ pub(super) fn decode(json: &[u8]) -> Result<Member, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_addition_that_the_bucket_lacks_counts_only_if_raft_has_accepted_it() {
+        let wal = Wal::with_additions(&[(1, false), (2, false), (3, true)]);
+        let meta = [("confState".into(), r#"{"voters":[1],"learners":[3]}"#.into())];
+        let snap_dir = tempfile::tempdir().unwrap();
+        let members = present(Vec::new(), &accepted_ids(&meta), &wal, snap_dir.path()).unwrap();
+        let found = Vec::from_iter(members.iter().map(|it| (it.peer_url.as_str(), it.learner)));
+        assert_eq!(found, [("http://m:1", false), ("http://m:3", true)]);
+    }
 
     proptest::proptest! {
         #![proptest_config(crate::seeded())]

@@ -48,7 +48,7 @@ struct Record {
 
 /// Owner of the log.
 #[derive(Message)]
-pub(super) struct Metadata {
+pub struct Metadata {
     #[prost(uint64, tag = "1")]
     pub member_id: u64,
     #[prost(uint64, tag = "2")]
@@ -94,7 +94,7 @@ struct HardState {
 
 /// Position of a snapshot.
 #[derive(Message)]
-pub(super) struct Snapshot {
+pub struct Snapshot {
     #[prost(uint64, tag = "1")]
     pub index: u64,
     #[prost(uint64, tag = "2")]
@@ -106,7 +106,7 @@ pub(super) struct Snapshot {
 
 /// Raft's configuration. etcd uses no joint ones.
 #[derive(Clone, Message)]
-pub(super) struct ConfState {
+pub struct ConfState {
     #[prost(uint64, repeated, tag = "1")]
     pub voters: Vec<u64>,
     #[prost(uint64, repeated, tag = "2")]
@@ -115,7 +115,7 @@ pub(super) struct ConfState {
 
 /// Summary of a log.
 #[derive(Debug, Default)]
-pub(super) struct Wal {
+pub struct Wal {
     pub owner: Metadata,
     /// Members that the entries before the first election add, as JSON.
     pub founders: Vec<Vec<u8>>,
@@ -271,7 +271,7 @@ impl Wal {
 }
 
 /// Returns the files of the log in a directory, oldest first.
-pub(super) fn files(dir: &Path) -> io::Result<Vec<PathBuf>> {
+pub fn files(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let paths = fs::read_dir(dir)?.map(|entry| entry.map(|entry| entry.path()));
     let mut paths = paths.collect::<io::Result<Vec<_>>>()?;
     // A restore that was unpacked over a member lies beside its stand-in, which is a directory.
@@ -303,10 +303,23 @@ fn may_write(mut request: &[u8]) -> io::Result<bool> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::snapshot::etcd_dir::membership::{accepted_ids, present};
 
     const PUT: &[u8] = b"\x08\x01\x22\x00";
     const RANGE: &[u8] = b"\x08\x01\x1a\x00";
+
+    impl Wal {
+        /// Returns a log that adds members, each given by its id and whether it is a learner.
+        pub fn with_additions(members: &[(u64, bool)]) -> Self {
+            let mut wal = Self { snapshots: vec![Snapshot::default()], ..Self::default() };
+            for &(id, is_learner) in members {
+                let kind = if is_learner { ADD_LEARNER } else { ADD_VOTER };
+                let member = format!(r#"{{"id":{id},"peerURLs":["http://m:{id}"]}}"#).into_bytes();
+                let data = ConfChange { kind, id, member }.encode_to_vec();
+                wal.entry(&Entry { kind: 1, term: 2, index: id, data }).unwrap();
+            }
+            wal
+        }
+    }
 
     fn file(entries: &[(u64, &[u8])]) -> Vec<u8> {
         let (mut bytes, mut crc) = (Vec::new(), 0);
@@ -351,21 +364,6 @@ mod tests {
         }
         let at_snapshot = ConfState { voters: vec![1, 2], learners: vec![3] };
         assert_eq!(wal.configuration(4, &at_snapshot), [(1, false), (3, false), (4, true)].into());
-    }
-
-    #[test]
-    fn an_addition_that_the_bucket_lacks_counts_only_if_raft_has_accepted_it() {
-        let mut wal = Wal { snapshots: vec![Snapshot::default()], ..Wal::default() };
-        for (id, kind) in [(1, ADD_VOTER), (2, ADD_VOTER), (3, ADD_LEARNER)] {
-            let member = format!(r#"{{"id":{id},"peerURLs":["http://m:{id}"]}}"#).into_bytes();
-            let data = ConfChange { kind, id, member }.encode_to_vec();
-            wal.entry(&Entry { kind: 1, term: 2, index: id, data }).unwrap();
-        }
-        let meta = [("confState".into(), r#"{"voters":[1],"learners":[3]}"#.into())];
-        let snap_dir = tempfile::tempdir().unwrap();
-        let members = present(Vec::new(), &accepted_ids(&meta), &wal, snap_dir.path()).unwrap();
-        let found = Vec::from_iter(members.iter().map(|it| (it.peer_url.as_str(), it.learner)));
-        assert_eq!(found, [("http://m:1", false), ("http://m:3", true)]);
     }
 
     #[test]
