@@ -35,6 +35,8 @@ impl Marker {
     pub const REACHED_URLS: Self = Self("reached-urls");
     /// This member's peer URL as its flags named it last. Earlier versions expect no line end.
     pub const LISTED_URL: Self = Self(own_files::LISTED_URL);
+    /// Place in etcd's log at which this member was imported.
+    pub const IMPORTED_FROM: Self = Self(own_files::IMPORTED_FROM);
     /// Exists once the member knows of its removal, which its own log may lack.
     pub const REMOVED: Self = Self("removed");
     /// Exists once the member knows that its side was founded by accident.

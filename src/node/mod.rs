@@ -106,6 +106,7 @@ pub use member_dir::MemberDir;
 pub(crate) use member_dir::blank::Membership;
 pub use overview::Overview;
 pub use role::Leadership;
+pub(crate) use start::import_source::ImportSource;
 pub use start::{
     interfaces::main_address,
     new_member::{NewMember, REHEARSAL_URL},
@@ -202,6 +203,7 @@ impl Node {
         let data_dir = data_dir.pinned().with_budget(storage_budget(&config));
         let dir = pinned_dir::pin(&config.node_dir());
         let (raft, recovered) = open_log(&config, &data_dir)?;
+        start::import_source::check_not_stale(&config.node_dir(), &recovered)?;
         slog::info!(logger, "Starting with RocksDB persistent storage";
             "data" => config.node_dir().display().to_string());
 

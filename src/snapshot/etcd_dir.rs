@@ -15,8 +15,8 @@ use super::{Report, contents, failed, import};
 use crate::{
     config::{check_path, resolve_data_dir},
     error::Fatal,
-    machine::{self, Imported, ObsoleteRecords, Revisions},
-    node::{self, MemberDir},
+    machine::{self, Contents, Imported, ObsoleteRecords, Revisions},
+    node::{self, ImportSource, MemberDir},
     proto::Members,
     storage::{
         bolt::{Pair, Reader},
@@ -72,10 +72,13 @@ impl Import {
             return Err(Fatal::new(what, "name a directory outside of `member`"));
         }
         let lock = lock_against_etcd(&self.source)?;
-        let (own_id, (members, imported, alarms)) =
+        let (own_id, members, imported, alarms) =
             MemberDir::new(&self.data_dir)?.create(|dir| {
                 let source = EtcdDir::read(&self.source, self.wal_dir.as_deref(), lock)?;
-                Ok((source.wal.owner.member_id, source.import_to(dir)?))
+                let (members, imported, Contents { applied_index, alarms, .. }) =
+                    source.import_to(dir)?;
+                ImportSource { applied_index, wal_dir: source.wal_dir }.store(dir)?;
+                Ok((source.wal.owner.member_id, members, imported, alarms))
             })?;
         let Imported { revision, keys, leases, .. } = imported;
         let names: Vec<_> = members.members.iter().map(|member| member.name.as_str()).collect();
@@ -144,6 +147,7 @@ fn lock_against_etcd(root: &Path) -> Result<File, Fatal> {
 pub struct EtcdDir {
     root: PathBuf,
     database: PathBuf,
+    wal_dir: PathBuf,
     wal: Wal,
     _lock: File,
 }
@@ -167,7 +171,7 @@ impl EtcdDir {
             }
             Fatal::new(what, format!("{CHECK_WAL_DIR} {STOP_CLEANLY}; if that fails, {SEE_MANUAL}"))
         })?;
-        Ok(Self { root: root.to_owned(), database, wal, _lock: lock })
+        Ok(Self { root: root.to_owned(), database, wal_dir, wal, _lock: lock })
     }
 
     /// Returns whether a `--wal-dir` holds files of etcd's log, or is closed to this user as etcd leaves it.
@@ -192,8 +196,8 @@ impl EtcdDir {
         MemberDir::new(&self.root)?.convert(|dir| self.import_to(dir).map(drop))
     }
 
-    /// Returns the members, a summary of the data, and the number of alarms that are left out.
-    fn import_to(&self, dir: &Path) -> Result<(Members, Imported, u64), Fatal> {
+    /// Returns the members, a summary of the imported data, and one of etcd's database.
+    fn import_to(&self, dir: &Path) -> Result<(Members, Imported, Contents), Fatal> {
         let (reader, contents) = contents(&self.database).map_err(|fatal| {
             Fatal::new(fatal.what, format!("check the disk, keep this directory, and {SEE_MANUAL}"))
         })?;
@@ -232,7 +236,7 @@ impl EtcdDir {
         } else {
             node::found_continued(dir, id, &members, self.wal.term, fill)?
         };
-        Ok((members, imported, contents.alarms))
+        Ok((members, imported, contents))
     }
 
     /// Refuses the log of another cluster. The database of a member that was killed early may lack that

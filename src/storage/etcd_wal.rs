@@ -140,15 +140,18 @@ impl Wal {
     /// Reads all files of a log.
     pub fn read(dir: &Path) -> io::Result<Self> {
         let mut wal = Self::default();
-        for path in files(dir)? {
-            let name = path.file_name().unwrap_or_default().display();
-            let read = File::open(&path).and_then(|file| wal.read_file(BufReader::new(file)));
-            read.map_err(|cause| io::Error::new(cause.kind(), format!("{name}: {cause}")))?;
-        }
+        wal.read_files(dir)?;
         if wal.owner.member_id == 0 || wal.owner.cluster_id == 0 {
             return Err(io::Error::new(io::ErrorKind::NotFound, "it names no member"));
         }
         Ok(wal)
+    }
+
+    /// Reads a log up to its first record or file that cannot be read. The result may be empty.
+    pub fn read_until_error(dir: &Path) -> Self {
+        let mut wal = Self::default();
+        let _keeps_earlier_records = wal.read_files(dir);
+        wal
     }
 
     /// Returns whether the log holds only the founders, as after a restore.
@@ -197,6 +200,15 @@ impl Wal {
         let addition =
             changes.find(|it| it.id == id && [ADD_VOTER, ADD_LEARNER].contains(&it.kind));
         addition.map(|change| &change.member[..])
+    }
+
+    fn read_files(&mut self, dir: &Path) -> io::Result<()> {
+        for path in files(dir)? {
+            let name = path.file_name().unwrap_or_default().display();
+            let read = File::open(&path).and_then(|file| self.read_file(BufReader::new(file)));
+            read.map_err(|cause| io::Error::new(cause.kind(), format!("{name}: {cause}")))?;
+        }
+        Ok(())
     }
 
     fn read_file(&mut self, mut file: impl BufRead) -> io::Result<()> {
@@ -372,6 +384,15 @@ mod tests {
         assert!((1..bytes.len()).all(|length| read(&bytes[..length]).is_err()));
         *bytes.last_mut().unwrap() ^= 1;
         assert!(read(&bytes).unwrap_err().to_string().contains("checksum"));
+    }
+
+    #[test]
+    fn the_writes_before_a_cut_record_can_be_counted() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut bytes = file(&[(1, PUT), (2, PUT)]);
+        bytes.pop();
+        fs::write(dir.path().join(format!("{0:016x}-{0:016x}.wal", 0)), bytes).unwrap();
+        assert_eq!(Wal::read_until_error(dir.path()).writes_after(0), 1);
     }
 
     proptest::proptest! {

@@ -28,6 +28,9 @@ pub const MEMBER_ID: &str = "member-id";
 /// File with the peer URL that the flags, or a restore, have named last.
 pub const LISTED_URL: &str = "listed-url";
 
+/// File with the place in etcd's log at which the member was imported.
+pub(crate) const IMPORTED_FROM: &str = "imported-from";
+
 /// Small files of the versions that shared their directory with other people's files.
 const FILES: [&str; 13] = [
     "forcing",

@@ -7,6 +7,7 @@
 //! | `surveys` | asks the other members for the lifecycle |
 //! | `restored` | creates the data directory of a cluster that starts from a backup |
 //! | `partial_dir` | holds those data until they are complete |
+//! | `import_source` | refuses an import that lacks later writes of its etcd |
 //! | `new_member` | validates the member that a restore command creates |
 //! | `term` | term of a forced or restored cluster |
 //! | `passwords` | makes imported members agree on the hashes of passwords |
@@ -17,6 +18,7 @@
 
 pub mod disk;
 pub mod driver;
+pub mod import_source;
 pub mod interfaces;
 pub mod new_member;
 pub mod own_address;

@@ -21,7 +21,7 @@ use crate::{
     error::Fatal,
     raftlog::{self, FOUNDING_POSITION},
     storage::{
-        own_files::{LISTED_URL, LOG_END_MARK, MEMBER_ID, RAFT, SNAP, WATERMARK},
+        own_files::{IMPORTED_FROM, LISTED_URL, LOG_END_MARK, MEMBER_ID, RAFT, SNAP, WATERMARK},
         rocks::{create_directory, sync_directory},
     },
 };
@@ -178,7 +178,17 @@ fn clear(dir: &Path) -> Result<(), Fatal> {
 fn is_own(file: &Path) -> bool {
     let name = file.file_name().and_then(|name| name.to_str()).unwrap_or_default();
     let state = raftlog::state_dir(FOUNDING_POSITION.index);
-    let own = [RAFT, SNAP, WATERMARK, LOG_END_MARK, OWN_SALTS, MEMBER_ID, LISTED_URL, &state];
+    let own = [
+        RAFT,
+        SNAP,
+        WATERMARK,
+        LOG_END_MARK,
+        OWN_SALTS,
+        MEMBER_ID,
+        LISTED_URL,
+        IMPORTED_FROM,
+        &state,
+    ];
     own.contains(&name.strip_suffix(".next").unwrap_or(name))
 }
 

@@ -149,6 +149,56 @@ async fn a_repeated_import_does_not_lower_the_term() {
 }
 
 #[tokio::test]
+async fn an_import_starts_only_if_it_has_all_writes_of_its_etcd() {
+    let Some(_) = installed(&["etcd"]) else { return };
+    let site = Site::new();
+    let pair = [0, 1];
+    let run_etcds = async |line: &str| {
+        let mut etcds = start_etcds(&site, &pair).await;
+        etcdctl(&site, 0, line);
+        // A linearizable read shows that this member has applied the line too.
+        etcdctl(&site, 1, "get key");
+        etcds.iter_mut().for_each(stop);
+    };
+    let import = |member: usize, dir: &str| {
+        site.snapshot(&format!("import m{member}.etcd --data-dir {dir}-{member}")).expect("import");
+    };
+    let served_value = async |dir: &str| {
+        let _running = pair.map(|at| site.start(at, &[&format!("--data-dir={dir}-{at}")]));
+        site.ready(0).await;
+        site.ready(1).await;
+        site.endpoint(0).get("key").await.expect("a value")
+    };
+    run_etcds("put key early").await;
+    pair.into_iter().for_each(|member| import(member, "stale"));
+    // A start that has waited for a majority in vain leaves the check in place.
+    let waiting = site.start(0, &["--data-dir=stale-0"]);
+    site.logged(0, "the cluster is forming").await;
+    drop(waiting);
+
+    run_etcds("put key late").await;
+    for member in pair {
+        let refusal = format!("m{member}.etcd/member/wal since this member was imported");
+        site.refuses(member, &[&format!("--data-dir=stale-{member}")], &refusal).await;
+        import(member, "fresh");
+    }
+    // An etcd that has only been read has nothing that the import lacks.
+    run_etcds("get key").await;
+    assert_eq!(served_value("fresh").await, "late");
+    // A cluster that has served has writes of its own, so etcd's no longer count.
+    run_etcds("put key after-the-move").await;
+    assert_eq!(served_value("fresh").await, "late");
+
+    // The refusal names the file that an operator deletes to do without the later writes.
+    site.refuses(0, &["--data-dir=stale-0"], "delete stale-0/member/metastore/imported-from").await;
+    for member in pair {
+        let marker = site.place.path(&format!("stale-{member}/member/metastore/imported-from"));
+        fs::remove_file(marker).expect("delete the marker");
+    }
+    assert_eq!(served_value("stale").await, "early");
+}
+
+#[tokio::test]
 async fn members_of_before_a_restore_stay_dead_and_absent_ones_stay_members() {
     let Some(_) = installed(&["etcd"]) else { return };
     let (former, site) = (Site::new(), Site::new());

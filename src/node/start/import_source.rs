@@ -1,0 +1,101 @@
+//! Keeps an import from starting if its etcd has taken writes since.
+//!
+//! Operators run etcd again between an import and the first start: to repair another member's files, or
+//! because the move was put off. A majority of such imports agrees on its data, and so would serve
+//! without acknowledged writes. No member can see that in its peers. Only etcd's log shows it, so the
+//! import notes where that is.
+
+use std::{
+    fmt,
+    path::{self, Path, PathBuf},
+};
+
+use crate::{
+    error::Fatal,
+    node::markers::Marker,
+    raftlog::{FOUNDING_POSITION, Recovered},
+    storage::etcd_wal::Wal,
+};
+
+/// Place in etcd's log up to which an import has the writes.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct ImportSource {
+    /// Index of the last entry that etcd's database had applied.
+    pub applied_index: u64,
+    /// Directory of etcd's log.
+    pub wal_dir: PathBuf,
+}
+
+impl ImportSource {
+    /// Stores this place in the directory of the imported member.
+    pub(crate) fn store(self, dir: &Path) -> Result<(), Fatal> {
+        // The member may start in another working directory.
+        let wal_dir = path::absolute(&self.wal_dir)
+            .map_err(|cause| Fatal::storage(format!("locate {}", self.wal_dir.display()), cause))?;
+        Marker::IMPORTED_FROM.write(dir, &Self { wal_dir, ..self }.to_string())
+    }
+
+    /// Parses the text of the marker. The path comes last, because it may hold any character.
+    fn parse(text: &str) -> Option<Self> {
+        let (index, wal_dir) = text.strip_suffix('\n')?.split_once(' ')?;
+        Some(Self { applied_index: index.parse().ok()?, wal_dir: wal_dir.into() })
+    }
+}
+
+impl fmt::Display for ImportSource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {}", self.applied_index, self.wal_dir.display())
+    }
+}
+
+/// Refuses the start of the member in `dir` if it was imported, and etcd has since logged writes.
+///
+/// Passes if etcd's log is gone or closed to this user, as is usual in a container.
+pub(in crate::node) fn check_not_stale(dir: &Path, log: &Recovered) -> Result<(), Fatal> {
+    // A member that has taken part may have writes that etcd lacks, so it must be able to start.
+    let Some(identity) = log.identity.filter(|_| log.last == FOUNDING_POSITION) else {
+        return Ok(());
+    };
+    let marker = Marker::IMPORTED_FROM.read(dir)?;
+    let Some(source) = marker.as_deref().and_then(ImportSource::parse) else { return Ok(()) };
+
+    // An etcd that runs, or was killed, may have written half a record.
+    let wal = Wal::read_until_error(&source.wal_dir);
+    // The import may have been copied to a machine with another member at the same path.
+    let is_same_member =
+        wal.owner.cluster_id == identity.cluster_id && wal.owner.member_id == identity.member_id;
+    if !is_same_member || wal.writes_after(source.applied_index) == 0 {
+        return Ok(());
+    }
+    Err(Fatal::new(
+        format!(
+            "etcd has logged writes in {} since this member was imported",
+            source.wal_dir.display()
+        ),
+        format!(
+            "to get those writes, stop etcd, keep all earlier imports aside, and import all members \
+             again; for a rehearsal, or if etcd was wiped or other imported members have served \
+             since, delete {} to start without them",
+            Marker::IMPORTED_FROM.path(dir).display()
+        ),
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #![proptest_config(crate::seeded())]
+
+        #[test]
+        fn a_source_is_read_back_with_any_path(applied_index: u64, path in "/[a-z0-9 é/\r\n]{0,12}") {
+            let source = ImportSource { applied_index, wal_dir: path.into() };
+            let text = format!("{source}\n");
+            prop_assert_eq!(ImportSource::parse(&format!("x{text}")), None);
+            prop_assert_eq!(ImportSource::parse(&text), Some(source));
+        }
+    }
+}
