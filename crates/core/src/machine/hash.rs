@@ -89,7 +89,7 @@ pub fn hash_checkpoint<E: From<Fatal>>(
     Ok(Some((applied, hash_state(&ValueResolver(reader), go_on)?)))
 }
 
-/// Hashes a state that nothing writes to. Of a password, only its existence counts.
+/// Hashes a state that nothing writes to. The hashes of passwords do not count.
 ///
 /// # Errors
 /// When a record is damaged or the disk refuses a read.
@@ -100,8 +100,8 @@ pub fn hash_without_passwords(reader: &impl Reader) -> Result<StateHash, Fatal> 
         }
         let mut user = User::decode(record.clone())
             .map_err(|cause| decode::damaged(Family::Meta, key, &cause))?;
-        // Every bcrypt hash begins with `$`.
-        user.password.truncate(1);
+        // Not even their existence: etcd 3.4 hashes an empty password, and a 3.5 beside it does not.
+        user.password.clear();
         Ok(user.encode_to_vec().into())
     })
 }

@@ -422,7 +422,7 @@ fn check_same(mut machine: Machine, before: &Auth) {
 }
 
 #[test]
-fn only_the_salts_are_left_out_of_the_hash_without_passwords() {
+fn only_the_passwords_are_left_out_of_the_hash_without_passwords() {
     let machine = |hash: &str, more: Option<Op>| {
         let mut machine = founded();
         let add = AuthUserAddRequest {
@@ -440,7 +440,7 @@ fn only_the_salts_are_left_out_of_the_hash_without_passwords() {
     let other = machine("$2a$other", None);
     assert_eq!(hash(&one), hash(&other));
     assert_ne!(one.view().hash().unwrap().hash, other.view().hash().unwrap().hash);
-    assert_ne!(hash(&one), hash(&machine("", None)));
+    assert_eq!(hash(&one), hash(&machine("", None)));
     for more in [change_password("ann"), add_user("bob", true), put(b"key", b"value")] {
         assert_ne!(hash(&one), hash(&machine("$2a$one", Some(more))));
     }
