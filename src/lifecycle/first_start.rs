@@ -259,7 +259,7 @@ impl Lifecycle {
                     let found = hello.member_id;
                     format!("{url} is member {found}, but --cluster says {id}: correct --cluster")
                 }
-                Some(Err(failure)) if failure.presence == Presence::Stranger => {
+                Some(Err(failure)) if failure.presence != Presence::Absent => {
                     format!("member {id} at {url}: {}", failure.why)
                 }
                 // The founder has not started yet, or has stopped.

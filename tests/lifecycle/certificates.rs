@@ -25,6 +25,17 @@ fn the_rules_hold_on_walks_between_refused_certificates() {
     walk_all(&SHAPES, with_certificates);
 }
 
+#[test]
+fn a_founder_passes_on_the_failure_of_a_call_with_a_refused_certificate() {
+    let mut world = with_certificates((3, 3, true));
+    apply(&mut world, Action::Cut, 2);
+    world.all().for_each(|at| apply(&mut world, Action::Start, at));
+    for at in world.all() {
+        let warning = &world.process_mut(at).warning;
+        assert!(warning.ends_with(": no report"), "rule 3: {at} says `{warning}`");
+    }
+}
+
 /// Returns empty machines, of which those that are cut off have no DNS.
 fn without_dns(shape: Shape) -> World {
     let mut world = empty(shape);
