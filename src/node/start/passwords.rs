@@ -9,6 +9,9 @@
 //! the reserved terms. To raft this looks as if each had led for one term and replicated nothing.
 //! The first leader therefore commits its own entry and overwrites the others, before any write of
 //! a client and before any consistency check.
+//!
+//! This also hides passwords that really differ between etcd's members, as after a change during an
+//! upgrade from 3.4. Hashes with different salts cannot be compared, so the manual asks for a check.
 
 use std::path::Path;
 
