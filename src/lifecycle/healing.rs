@@ -4,7 +4,9 @@
 //! quorum has removed its former id, and so holds every entry that was committed with that member's
 //! help. The member then sets its data aside, stores its new id, and starts again to join.
 
-use super::{Effect, Lifecycle, Lineage, Plan, Replicated, Report, Survey, advice, entries};
+use super::{
+    ASSIGNED_IDS, Effect, Lifecycle, Lineage, Plan, Replicated, Report, Survey, advice, entries,
+};
 use crate::{
     machine,
     proto::{Admission, Application, Member},
@@ -212,7 +214,7 @@ impl Lifecycle {
             }
         }
         let application = Application {
-            member_id: self.options.id,
+            member_id: self.lost_id(applicant, leader).unwrap_or(self.options.id),
             name: applicant.name.clone(),
             peer_urls: applicant.peer_urls.clone(),
             ticket: self.ticket,
@@ -228,6 +230,14 @@ impl Lifecycle {
         }
         effects.push(Effect::AskForAdmission((*url).clone(), application));
         self.asked = Some(Report::clone(leader));
+    }
+
+    /// Returns the id that the cluster has assigned to this member's URL, if that was lost with the data.
+    /// The id in the flags then only names a directory, and `member add` may have given it to another.
+    fn lost_id(&self, applicant: &Applicant, leader: &Report) -> Option<u64> {
+        let members = &leader.members().members;
+        let listed = members.iter().find(|it| applicant.peer_urls.contains(&it.peer_url))?;
+        (self.own_data().is_none() && ASSIGNED_IDS.contains(&listed.id)).then_some(listed.id)
     }
 
     /// Returns the lineage of this member's data, if it has any.

@@ -105,6 +105,25 @@ fn a_second_process_displaces_nobody() {
 }
 
 #[test]
+fn a_member_with_an_assigned_id_heals_after_the_id_in_its_flags_has_gone_to_another() {
+    let mut world = grown(healing((3, 3, true)));
+    apply(&mut world, Action::Wipe, 0);
+    world.heal();
+    let before = ids(&world);
+
+    // `member add` hands out any id that the cluster has not had, as that of a member that added itself.
+    let flags = &mut world.machines[0].flags;
+    flags.listed.retain(|entry| entry.id != before[1]);
+    flags.listed[0].id = before[1];
+    flags.id = before[1];
+    apply(&mut world, Action::Wipe, 0);
+    world.heal();
+    assert!(world.is_whole());
+    assert_ne!(ids(&world)[0], before[0]);
+    assert_eq!(ids(&world)[1..], before[1..]);
+}
+
+#[test]
 fn a_wiped_majority_founds_nothing_and_follows_a_force() {
     for mut world in whole_clusters().filter(|world| world.founders.members.len() > 1) {
         let survivor = world.machines.len() - 1;
