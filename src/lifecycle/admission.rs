@@ -70,8 +70,8 @@ struct Change {
 /// replacements and the role of a learner outlast a change of the leader.
 #[derive(Debug, Clone)]
 pub struct Admissions {
-    /// Maximum number of additions at one URL within [`RECENT_TIME`].
-    limit: usize,
+    /// Maximum number of additions at one URL within [`RECENT_TIME`]; `None` without `--auto-replace`.
+    limit: Option<usize>,
     /// Members at the last call of `observe`.
     known: Vec<Member>,
     /// Additions within [`RECENT_TIME`].
@@ -83,7 +83,8 @@ pub struct Admissions {
 
 impl Admissions {
     /// Returns the state at a start, with the maximum number of replacements of a member in an hour.
-    pub fn new(limit: usize) -> Self {
+    /// Without a limit the leader changes nothing, and only tells added members their ids.
+    pub fn new(limit: Option<usize>) -> Self {
         Self { limit, known: Vec::new(), additions: Vec::new(), removed_learners: Vec::new() }
     }
 
@@ -106,25 +107,42 @@ impl Admissions {
         self.removed_learners.retain(|removal| is_recent(removal) && is_unused(&removal.peer_url));
     }
 
+    /// Checks that this leader considers an application at all, before it calls the applicant's URL.
+    ///
+    /// # Errors
+    /// Without `--auto-replace`, unless an operator has added a member at that URL which has yet to start.
+    pub fn check_open_to(
+        &self,
+        application: &Application,
+        members: &Members,
+    ) -> Result<(), String> {
+        let first_url = application.peer_urls.first().map_or("", String::as_str);
+        let is_awaited =
+            members.members.iter().any(|it| is_vacant(it) && it.has_peer_url(first_url));
+        if self.limit.is_none() && !is_awaited {
+            return Err("the leader runs without --auto-replace".to_owned());
+        }
+        Ok(())
+    }
+
     /// Returns the next step for an application.
     pub fn decide(&mut self, application: &Application, evidence: &Evidence) -> AdmissionStep {
         let Evidence { members, alarms, .. } = evidence;
         self.observe(members, evidence.now);
 
         // 1. The applicant must be the process that the cluster finds at its URL.
-        let holder = match holder_of(application, evidence) {
+        let openness = self.check_open_to(application, members);
+        let holder = match openness.and_then(|()| holder_of(application, evidence)) {
             Ok(holder) => holder,
             Err(why) => return AdmissionStep::Refuse(why),
         };
         // 2. Nobody else would disarm the alarm of a member that has replaced itself.
-        let mut removed = members.removed_ids.iter().copied();
+        let mut removed = members.removed_ids.iter().copied().filter(|_| self.limit.is_some());
         if let Some(id) = removed.find(|id| machine::is_marked_corrupt(alarms, *id)) {
             return set_corrupt_alarm(id, false);
         }
-        // 3. A learner that has never started has promised nothing, so its id is free to take.
-        let is_vacant =
-            |it: &&Member| (it.learner && it.incarnation == 0) || mutant!(KeepLostIdentity);
-        if let Some(vacant) = holder.filter(is_vacant) {
+        // 3. A vacant place needs no change. Without `--auto-replace`, only this case gets past step 1.
+        if let Some(vacant) = holder.filter(|it| is_vacant(it) || mutant!(KeepLostIdentity)) {
             return AdmissionStep::Admit(vacant.id);
         }
         // 4. One member at a time.
@@ -163,7 +181,7 @@ impl Admissions {
             return AdmissionStep::Refuse(format!("no quorum runs without member {shown}"));
         }
         let count = self.additions.iter().filter(|it| it.peer_url == holder.peer_url).count();
-        if count < self.limit {
+        if self.limit.is_some_and(|limit| count < limit) {
             return AdmissionStep::Propose(Op::RemoveMember(RemoveMember { id: holder.id }));
         }
         if !is_corrupt(holder.id) {
@@ -224,8 +242,9 @@ fn holder_of<'a>(
         if BTreeSet::from_iter(listed.iter().cloned()) != urls || has_same_name == Some(false) {
             let separator = if member.name.is_empty() { "" } else { "=" };
             return Err(format!(
-                "the cluster lists member {} as `{}{separator}{}`; start this member as it is \
-                 listed, or remove that one",
+                "the cluster lists member {} as `{}{separator}{}`; if that is this member, start it \
+                 as it is listed, or remove that entry; otherwise give this member a name or id, and a \
+                 URL, of its own",
                 id_text(member.id),
                 member.name,
                 listed.join(",")
@@ -234,6 +253,12 @@ fn holder_of<'a>(
         holder = Some(member);
     }
     Ok(holder)
+}
+
+/// Returns whether a member is a learner that has never started. It has promised nothing, so its id is
+/// free to take.
+fn is_vacant(member: &Member) -> bool {
+    member.learner && member.incarnation == 0
 }
 
 fn has_had(members: &Members, id: u64) -> bool {

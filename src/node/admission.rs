@@ -21,8 +21,7 @@ const MAX_STEPS: usize = 8;
 /// Answers the applications of members that heal themselves.
 pub(super) struct AdmissionDesk {
     // A lock because one task follows the members while others decide. Held for one decision.
-    /// `None` without `--auto-replace`.
-    admissions: Option<Mutex<Admissions>>,
+    admissions: Mutex<Admissions>,
     /// Held during a whole admission, so that each decides on the result of the one before.
     turn: Arc<tokio::sync::Mutex<()>>,
     /// Whether applicants must show a certificate, even while the port accepts plain connections.
@@ -41,7 +40,7 @@ impl AdmissionDesk {
         logger: Logger,
     ) -> Self {
         Self {
-            admissions: config.healing.as_ref().map(|it| Mutex::new(Admissions::new(it.limit))),
+            admissions: Mutex::new(Admissions::new(config.healing.as_ref().map(|it| it.limit))),
             turn: Arc::default(),
             needs_certificate: config.tls.peer.trusted_ca_file.is_some(),
             client,
@@ -52,10 +51,9 @@ impl AdmissionDesk {
 
     /// Shows each change of the members to the admissions.
     pub async fn follow_members(&self, handle: &Handle, running: &Running) {
-        let Some(admissions) = &self.admissions else { return };
         let mut changes = running.directory.subscribe();
         loop {
-            admissions
+            self.admissions
                 .lock()
                 .observe(&running.directory.applied(), handle.shared.started.elapsed());
             if changes.changed().await.is_err() {
@@ -72,14 +70,14 @@ impl AdmissionDesk {
         application: Application,
         has_certificate: bool,
     ) -> Result<Admission, String> {
-        self.admissions()?;
+        let peer_urls = member_urls(&application.peer_urls)?;
+        let application = Application { peer_urls, ..application };
+        self.admissions.lock().check_open_to(&application, &handle.members())?;
         if self.needs_certificate && !has_certificate {
             let why = "the leader admits only members with a peer certificate, which they can show \
                        only if its peer URL is an https one";
             return Err(why.to_owned());
         }
-        let peer_urls = member_urls(&application.peer_urls)?;
-        let application = Application { peer_urls, ..application };
         let ticket_at_url = self.ticket_at(&application.peer_urls[0]).await?;
 
         // A caller that hangs up drops this future, so the steps get a task of their own. After the removal
@@ -94,10 +92,6 @@ impl AdmissionDesk {
         admission.await.ok().flatten().ok_or("the leader is stopping")?
     }
 
-    fn admissions(&self) -> Result<&Mutex<Admissions>, &'static str> {
-        self.admissions.as_ref().ok_or("the leader runs without --auto-replace")
-    }
-
     /// Carries out the steps of an admission, until the applicant is admitted or refused.
     async fn take_steps(
         &self,
@@ -109,7 +103,7 @@ impl AdmissionDesk {
         for _ in 0..MAX_STEPS {
             handle.catch_up().await.map_err(|why| why.to_string())?;
             let evidence = evidence(handle, lifecycle, ticket_at_url)?;
-            let step = self.admissions()?.lock().decide(application, &evidence);
+            let step = self.admissions.lock().decide(application, &evidence);
             match step {
                 AdmissionStep::Propose(op) => self.propose(handle, application, op).await?,
                 AdmissionStep::Refuse(why) => return Err(why),

@@ -265,7 +265,8 @@ impl World {
         true
     }
 
-    fn add(&mut self, at: usize) -> bool {
+    /// Lists a machine under a new id, and gives it the flags for that. Does not start it.
+    pub fn add(&mut self, at: usize) -> bool {
         let id = self.serial();
         let added = Member { id, peer_url: url(at), learner: true, ..Member::default() };
         for leader in self.all() {

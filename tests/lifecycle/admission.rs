@@ -61,9 +61,6 @@ impl World {
         application: &Application,
         ticket_at_url: u64,
     ) -> Result<Admission, String> {
-        if self.machines[host].flags.applicant.is_none() {
-            return Err("the leader runs without --auto-replace".to_owned());
-        }
         for _ in 0..MAX_STEPS {
             // This stands for the linearizable read.
             if !self.commit(host, |_| {}) {
@@ -120,6 +117,8 @@ impl World {
 
     /// Checks rule 7.
     fn check_change(&self, leader: usize, op: &Op) {
+        let has_flag = self.machines[leader].flags.applicant.is_some();
+        assert!(has_flag, "rule 7: a leader without --auto-replace proposes {op:?}");
         let removed = match op {
             Op::RemoveMember(remove) => Some(remove.id),
             Op::AddMember(_) => None,

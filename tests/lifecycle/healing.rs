@@ -432,7 +432,7 @@ fn a_lone_founder_that_crashes_during_its_admission_still_heals() {
 #[test]
 fn an_applicant_that_restarts_alone_waits_for_the_members_that_it_has_asked() {
     let mut world = grown(healing((3, 1, false)));
-    (1..3).for_each(|at| world.machines[at].flags.applicant = None);
+    (1..3).for_each(|at| apply(&mut world, Action::SwitchHealing, at));
     apply(&mut world, Action::Wipe, 0);
     assert!(world.process_mut(0).warning.contains("without --auto-replace"));
     world.stop_all();
@@ -453,7 +453,7 @@ fn a_leftover_in_the_flags_does_not_stand_in_for_contacts() {
     // The leftover can call nobody, and so does not learn of its removal.
     world.machines[1].barred.extend(0..5);
     apply(&mut world, Action::Start, 1);
-    (2..5).for_each(|at| world.machines[at].flags.applicant = None);
+    (2..5).for_each(|at| apply(&mut world, Action::SwitchHealing, at));
     apply(&mut world, Action::Wipe, 0);
     assert!(world.process_mut(0).warning.contains("without --auto-replace"));
     assert!(world.machines[0].disk.stored.contacts.iter().any(|it| it.url == url(2)));
@@ -463,7 +463,7 @@ fn a_leftover_in_the_flags_does_not_stand_in_for_contacts() {
 fn a_refusal_does_not_bind_an_applicant_whose_flags_name_the_cluster() {
     for is_unanimous in [true, false] {
         let mut world = grown(healing((3, 3, is_unanimous)));
-        (1..3).for_each(|at| world.machines[at].flags.applicant = None);
+        (1..3).for_each(|at| apply(&mut world, Action::SwitchHealing, at));
         apply(&mut world, Action::Wipe, 0);
         assert!(world.process_mut(0).warning.contains("without --auto-replace"));
         assert_eq!(world.machines[0].disk.stored.contacts, []);

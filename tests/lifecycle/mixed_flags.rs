@@ -1,10 +1,10 @@
 //! Machines with etcd's command line whose flags differ and change: some have `--auto-replace`, and some
 //! founders have `--initial-cluster-state=existing`.
 
-use metastore::lifecycle::Lineage;
+use metastore::lifecycle::{Lineage, Options, Plan};
 
 use super::{
-    Action, Shape, World, empty, explore, explore_all, healing::healing, misplaced::apply,
+    Action, Shape, World, empty, explore, explore_all, grown, healing::healing, misplaced::apply,
     one_way::with_firewalls, setting, traced, walks, world::url,
 };
 
@@ -158,4 +158,25 @@ fn a_voter_in_another_cluster_ends_no_wait_of_a_founder_that_heals() {
     apply(&mut world, Action::Wipe, 1);
     assert!(world.data(1).is_none(), "an empty store serves beside the last copy");
     assert!(world.process_mut(1).warning.contains("another cluster"), "rule 3");
+}
+
+#[test]
+fn a_leader_without_the_flag_admits_only_a_member_that_was_added_by_hand() {
+    let mut world = grown(empty((3, 3, false)));
+    let refusal = "the leader runs without --auto-replace";
+    apply(&mut world, Action::SwitchHealing, 2);
+    apply(&mut world, Action::Wipe, 2);
+    assert!(world.process_mut(2).warning.contains(refusal), "its former id is listed");
+    apply(&mut world, Action::Remove, 2);
+    assert!(world.process_mut(2).warning.contains(refusal), "its URL is not listed");
+
+    apply(&mut world, Action::Stop, 2);
+    let flags = world.machines[2].flags.clone();
+    assert!(world.add(2));
+    let added_id = world.machines[2].id();
+    // With `--auto-replace`, etcd's command line derives an id from the flags, and does not ask for one.
+    world.machines[2].flags = Options { plan: Plan::Join, ..flags };
+    world.heal();
+    assert!(world.is_whole());
+    assert_eq!(world.machines[2].id(), added_id);
 }

@@ -318,7 +318,9 @@ impl World {
             lifecycle: Lifecycle::new(options, stored, replicated),
             runs: false,
             has_leader: false,
-            admissions: Admissions::new(self.replacement_limit),
+            admissions: Admissions::new(
+                machine.flags.applicant.is_some().then_some(self.replacement_limit),
+            ),
             warning: String::new(),
             wait_reason: String::new(),
             notices: 0,

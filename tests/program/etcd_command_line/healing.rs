@@ -2,6 +2,8 @@
 
 use std::fs;
 
+use serde_json::json;
+
 use super::{Running, site::Site};
 
 const HEAL: &str = "--auto-replace";
@@ -39,6 +41,21 @@ async fn members_add_and_replace_themselves_under_their_names() {
     for member in 0..3 {
         assert_eq!(site.endpoint(member).get("key").await.as_deref(), Some("value"));
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_was_added_by_hand_joins_a_leader_without_the_option() {
+    let site = Site::new();
+    let _first = site.serve(0, &[&site.cluster(1)]).await;
+    site.endpoint(0).put("key", "value").await;
+    let _second = site.start(1, &[HEAL, &site.cluster(2), "--initial-cluster-state=existing"]);
+    site.logged(1, "the leader runs without --auto-replace").await;
+
+    let added = site.call(0, "cluster/member/add", json!({"peerURLs": [site.peer_url(1)]})).await;
+    site.ready(1).await;
+    assert_eq!(site.endpoint(1).get("key").await.as_deref(), Some("value"));
+    let ids = ids(&site).await;
+    assert!(ids.len() == 2 && ids.contains(&added["member"]["ID"].to_string()), "{ids:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
