@@ -6,8 +6,8 @@
 //! import notes where that is.
 
 use std::{
-    fmt,
-    path::{self, Path, PathBuf},
+    fmt, fs,
+    path::{Path, PathBuf},
 };
 
 use crate::{
@@ -29,8 +29,9 @@ pub(crate) struct ImportSource {
 impl ImportSource {
     /// Stores this place in the directory of the imported member.
     pub(crate) fn store(self, dir: &Path) -> Result<(), Fatal> {
-        // The member may start in another working directory.
-        let wal_dir = path::absolute(&self.wal_dir)
+        // The member may start in another working directory, and after links have changed. A path that
+        // is not UTF-8 is stored with replacement characters, and then counts as gone.
+        let wal_dir = fs::canonicalize(&self.wal_dir)
             .map_err(|cause| Fatal::storage(format!("locate {}", self.wal_dir.display()), cause))?;
         Marker::IMPORTED_FROM.write(dir, &Self { wal_dir, ..self }.to_string())
     }
@@ -52,10 +53,10 @@ impl fmt::Display for ImportSource {
 ///
 /// Passes if etcd's log is gone or closed to this user, as is usual in a container.
 pub(in crate::node) fn check_not_stale(dir: &Path, log: &Recovered) -> Result<(), Fatal> {
-    // A member that has taken part may have writes that etcd lacks, so it must be able to start.
-    let Some(identity) = log.identity.filter(|_| log.last == FOUNDING_POSITION) else {
-        return Ok(());
-    };
+    // A member that may have writes which etcd lacks must be able to start. Its first entry is no such
+    // write: it holds a founder's hashes of passwords, or is the empty entry of the first leader.
+    let may_have_own_writes = log.last.index > FOUNDING_POSITION.index + 1;
+    let Some(identity) = log.identity.filter(|_| !may_have_own_writes) else { return Ok(()) };
     let marker = Marker::IMPORTED_FROM.read(dir)?;
     let Some(source) = marker.as_deref().and_then(ImportSource::parse) else { return Ok(()) };
 
@@ -64,7 +65,9 @@ pub(in crate::node) fn check_not_stale(dir: &Path, log: &Recovered) -> Result<()
     // The import may have been copied to a machine with another member at the same path.
     let is_same_member =
         wal.owner.cluster_id == identity.cluster_id && wal.owner.member_id == identity.member_id;
-    if !is_same_member || wal.writes_after(source.applied_index) == 0 {
+    // A shorter log has begun anew, as after a restore, so the import has none of its writes.
+    let imported_index = if wal.last < source.applied_index { 0 } else { source.applied_index };
+    if !is_same_member || wal.writes_after(imported_index) == 0 {
         return Ok(());
     }
     Err(Fatal::new(
@@ -73,9 +76,9 @@ pub(in crate::node) fn check_not_stale(dir: &Path, log: &Recovered) -> Result<()
             source.wal_dir.display()
         ),
         format!(
-            "to get those writes, stop etcd, keep all earlier imports aside, and import all members \
-             again; for a rehearsal, or if etcd was wiped or other imported members have served \
-             since, delete {} to start without them",
+            "if no imported member has served yet and etcd has the right data, stop etcd, keep all \
+             earlier imports aside, and import all members again; otherwise, or for a rehearsal, keep \
+             etcd's directory, and delete {} to start without those writes",
             Marker::IMPORTED_FROM.path(dir).display()
         ),
     ))

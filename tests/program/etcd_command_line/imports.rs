@@ -169,12 +169,18 @@ async fn an_import_starts_only_if_it_has_all_writes_of_its_etcd() {
         site.ready(1).await;
         site.endpoint(0).get("key").await.expect("a value")
     };
+    // With a password, each founder logs its hashes before the first election.
+    run_etcds("user add root:secret").await;
     run_etcds("put key early").await;
     pair.into_iter().for_each(|member| import(member, "stale"));
-    // A start that has waited for a majority in vain leaves the check in place.
-    let waiting = site.start(0, &["--data-dir=stale-0"]);
-    site.logged(0, "the cluster is forming").await;
-    drop(waiting);
+    // A start that has met its peer, but has had no leader, leaves the check in place.
+    let slow = ["--election-timeout=50000", "--initial-election-tick-advance=false"];
+    let leaderless =
+        pair.map(|at| site.start(at, &[&format!("--data-dir=stale-{at}"), slow[0], slow[1]]));
+    for member in pair {
+        site.logged(member, "established TCP streaming").await;
+    }
+    drop(leaderless);
 
     run_etcds("put key late").await;
     for member in pair {
@@ -196,6 +202,36 @@ async fn an_import_starts_only_if_it_has_all_writes_of_its_etcd() {
         fs::remove_file(marker).expect("delete the marker");
     }
     assert_eq!(served_value("stale").await, "early");
+}
+
+#[tokio::test]
+async fn an_import_notices_the_writes_of_an_etcd_that_was_restored_in_its_place() {
+    let Some(_) = installed(&["etcd"]) else { return };
+    let site = Site::new();
+    let pair = [0, 1];
+    let mut etcds = start_etcds(&site, &pair).await;
+    // The restored log stays shorter than this one.
+    for number in 0..20 {
+        etcdctl(&site, 0, &format!("put key {number}"));
+    }
+    etcdctl(&site, 0, "snapshot save saved.db");
+    etcds.iter_mut().for_each(stop);
+    // The start must find the log, although this path no longer leads there.
+    fs::create_dir(site.place.path("gone")).expect("a directory");
+    site.snapshot("import gone/../m0.etcd --data-dir new-0").expect("import");
+    fs::remove_dir(site.place.path("gone")).expect("remove the directory");
+
+    for member in pair {
+        fs::remove_dir_all(site.place.path(&format!("m{member}.etcd"))).expect("wipe etcd");
+        let own =
+            format!("--name m{member} --initial-advertise-peer-urls {}", site.peer_url(member));
+        let line = format!("snapshot restore saved.db {own} {}", site.cluster(3));
+        site.tool("etcdctl", &line).expect("restore");
+    }
+    let mut etcds = start_etcds(&site, &pair).await;
+    etcdctl(&site, 0, "put key late");
+    etcds.iter_mut().for_each(stop);
+    site.refuses(0, &["--data-dir=new-0"], "since this member was imported").await;
 }
 
 #[tokio::test]
