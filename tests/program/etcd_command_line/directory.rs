@@ -147,10 +147,7 @@ async fn swapping_member_restores_and_deleting_it_wipes() {
     let mut last_term = None;
     for file in [Some("new"), Some("old"), None] {
         if let Some(file) = file {
-            let own = format!("--name m0 --initial-advertise-peer-urls {}", site.peer_url(0));
-            let line =
-                format!("snapshot restore {file} {own} {} --data-dir m0.etcd", site.cluster(1));
-            site.tool(tool, &line).expect("restore");
+            site.restore(tool, file, 0, 1, "m0.etcd");
         }
         let running = site.serve(0, &[]).await;
         assert_eq!(site.endpoint(0).get("key").await.as_deref(), file);

@@ -59,14 +59,8 @@ async fn directories_that_etcdutl_restored_start_only_from_the_same_snapshot() {
     let site = Site::new();
     save_two(&site).await;
     let list = site.cluster(3);
-    let restore = |member: usize, file: &str, dir: &str| {
-        let own =
-            format!("--name m{member} --initial-advertise-peer-urls {}", site.peer_url(member));
-        let line = format!("snapshot restore {file} {own} {list} --data-dir {dir}");
-        site.tool(tool, &line).expect("restore");
-    };
     for (member, file) in ["new", "new", "old"].into_iter().enumerate() {
-        restore(member, file, &format!("m{member}.etcd"));
+        site.restore(tool, file, member, 3, &format!("m{member}.etcd"));
     }
     let _first = site.start(0, &[]);
     site.logged(0, "the cluster is forming").await;
@@ -84,7 +78,7 @@ async fn directories_that_etcdutl_restored_start_only_from_the_same_snapshot() {
     assert_eq!(site.endpoint(2).get("key").await.as_deref(), Some("new"));
 
     drop(joined);
-    restore(2, "old", "later");
+    site.restore(tool, "old", 2, 3, "later");
     fs::remove_dir_all(site.place.path("empty/member")).expect("wipe the member");
     fs::rename(site.place.path("later/member"), site.place.path("empty/member")).expect("move");
     site.refuses(2, &["--data-dir=empty"], "the cluster started from other data").await;
@@ -99,9 +93,7 @@ async fn a_late_founder_asks_for_a_restart_once_a_restore_is_taken_back() {
     site.endpoint(0).put("key", "after the back-up").await;
     drop(founders);
     let list = site.cluster(3);
-    let own = format!("--name m0 --initial-advertise-peer-urls {}", site.peer_url(0));
-    let line = format!("snapshot restore backup.db {own} {list} --data-dir restored");
-    site.tool(tool, &line).expect("restore");
+    site.restore(tool, "backup.db", 0, 3, "restored");
     let restored = site.start(0, &["--data-dir=restored"]);
     site.logged(0, "the cluster is forming").await;
     let late = site.start(1, &[&list, "--auto-replace"]);

@@ -249,12 +249,7 @@ async fn two_sides_with_a_quorum_both_stop_until_one_is_stopped() {
     drop(first);
     site.wipe(0);
     // A restore under the same ids is deliberate, so it is not the obvious accident.
-    let restore = format!(
-        "snapshot restore backup.db --data-dir m0.etcd --name m0 {} --initial-advertise-peer-urls {}",
-        site.cluster(1),
-        site.peer_url(0)
-    );
-    site.tool(tool, &restore).expect("restore");
+    site.restore(tool, "backup.db", 0, 1, "m0.etcd");
     let restored = site.start(0, &[]);
     for member in 0..3 {
         doubts(&site, member, FOUNDED_TWICE).await;

@@ -40,9 +40,7 @@ async fn value(site: &Site, member: usize) -> Option<String> {
 
 /// Puts etcd's restore of the snapshot `new` into the directory of one of `size` members.
 fn put_restored(site: &Site, tool: &str, member: usize, size: usize) {
-    let own = format!("--name m{member} --initial-advertise-peer-urls {}", site.peer_url(member));
-    let line = format!("snapshot restore new {own} {} --data-dir r{member}", site.cluster(size));
-    site.tool(tool, &line).expect("restore");
+    site.restore(tool, "new", member, size, &format!("r{member}"));
     site.tool("mkdir", &format!("-p m{member}.etcd")).expect("the data directory");
     site.tool("mv", &format!("r{member}/member m{member}.etcd")).expect("move the restore");
 }

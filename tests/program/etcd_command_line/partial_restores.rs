@@ -8,13 +8,7 @@ use crate::etcd_command_line::{
 };
 
 fn restore(site: &Site, tool: &str, member: usize) {
-    let line = format!(
-        "snapshot restore old --data-dir m{member}.etcd --name m{member} {} \
-         --initial-advertise-peer-urls {}",
-        site.cluster(3),
-        site.peer_url(member)
-    );
-    site.tool(tool, &line).expect("restore");
+    site.restore(tool, "old", member, 3, &format!("m{member}.etcd"));
 }
 
 #[tokio::test]

@@ -125,6 +125,14 @@ impl Site {
         if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
     }
 
+    /// Restores a snapshot into `dir` with a program of etcd, for one of the first `size` members.
+    pub fn restore(&self, tool: &str, file: &str, member: usize, size: usize, dir: &str) {
+        let own =
+            format!("--name m{member} --initial-advertise-peer-urls {}", self.peer_url(member));
+        let line = format!("snapshot restore {file} {own} {} --data-dir {dir}", self.cluster(size));
+        self.tool(tool, &line).expect("restore");
+    }
+
     /// Runs one of the commands `metastore snapshot`.
     pub fn snapshot(&self, line: &str) -> Result<String, String> {
         self.tool(env!("CARGO_BIN_EXE_metastore"), &format!("snapshot {line}"))
