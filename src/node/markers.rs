@@ -52,9 +52,14 @@ impl Marker {
 
     /// Returns the text, or `None` if the file does not exist.
     pub fn read(self, dir: &Path) -> Result<Option<String>, Fatal> {
+        // Bytes that are no text are damage, which the parsers report.
+        Ok(self.read_bytes(dir)?.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))
+    }
+
+    /// Returns the content, or `None` if the file does not exist.
+    pub fn read_bytes(self, dir: &Path) -> Result<Option<Vec<u8>>, Fatal> {
         match fs::read(self.path(dir)) {
-            // Bytes that are no text are damage, which the parsers report.
-            Ok(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).into_owned())),
+            Ok(bytes) => Ok(Some(bytes)),
             Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(cause) => Err(self.failure("read", dir, cause)),
         }
@@ -77,15 +82,15 @@ impl Marker {
 
     /// Replaces the content by a line.
     pub fn write(self, dir: &Path, line: &str) -> Result<(), Fatal> {
-        self.replace(dir, &format!("{line}\n"))
+        self.replace(dir, format!("{line}\n"))
     }
 
-    /// Replaces the content by exactly this text.
-    pub fn replace(self, dir: &Path, text: &str) -> Result<(), Fatal> {
+    /// Replaces the content by exactly these bytes.
+    pub fn replace(self, dir: &Path, content: impl AsRef<[u8]>) -> Result<(), Fatal> {
         // A fixed name, so that the next write reuses the file that a crash has left.
         let next = self.path(dir).with_extension("next");
         let written = fs::File::create(&next).and_then(|mut file| {
-            file.write_all(text.as_bytes())?;
+            file.write_all(content.as_ref())?;
             file.sync_all()?;
             fs::rename(&next, self.path(dir))
         });

@@ -6,7 +6,9 @@
 //! import notes where that is.
 
 use std::{
-    fmt, fs,
+    ffi::OsStr,
+    fs,
+    os::unix::ffi::OsStrExt as _,
     path::{Path, PathBuf},
 };
 
@@ -29,23 +31,23 @@ pub(crate) struct ImportSource {
 impl ImportSource {
     /// Stores this place in the directory of the imported member.
     pub(crate) fn store(self, dir: &Path) -> Result<(), Fatal> {
-        // The member may start in another working directory, and after links have changed. A path that
-        // is not UTF-8 is stored with replacement characters, and then counts as gone.
+        // The member may start in another working directory, and after links have changed.
         let wal_dir = fs::canonicalize(&self.wal_dir)
             .map_err(|cause| Fatal::storage(format!("locate {}", self.wal_dir.display()), cause))?;
-        Marker::IMPORTED_FROM.write(dir, &Self { wal_dir, ..self }.to_string())
+        Marker::IMPORTED_FROM.replace(dir, Self { wal_dir, ..self }.encode())
     }
 
-    /// Parses the text of the marker. The path comes last, because it may hold any character.
-    fn parse(text: &str) -> Option<Self> {
-        let (index, wal_dir) = text.strip_suffix('\n')?.split_once(' ')?;
-        Some(Self { applied_index: index.parse().ok()?, wal_dir: wal_dir.into() })
+    /// Returns the content of the marker. The path comes last, because it may hold any byte.
+    fn encode(&self) -> Vec<u8> {
+        let index = self.applied_index.to_string();
+        [index.as_bytes(), b" ", self.wal_dir.as_os_str().as_bytes(), b"\n"].concat()
     }
-}
 
-impl fmt::Display for ImportSource {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {}", self.applied_index, self.wal_dir.display())
+    /// Parses the content of the marker.
+    fn parse(content: &[u8]) -> Option<Self> {
+        let mut fields = content.strip_suffix(b"\n")?.splitn(2, |byte| *byte == b' ');
+        let applied_index = str::from_utf8(fields.next()?).ok()?.parse().ok()?;
+        Some(Self { applied_index, wal_dir: OsStr::from_bytes(fields.next()?).into() })
     }
 }
 
@@ -57,8 +59,12 @@ pub(in crate::node) fn check_not_stale(dir: &Path, log: &Recovered) -> Result<()
     // write: it holds a founder's hashes of passwords, or is the empty entry of the first leader.
     let may_have_own_writes = log.last.index > FOUNDING_POSITION.index + 1;
     let Some(identity) = log.identity.filter(|_| !may_have_own_writes) else { return Ok(()) };
-    let marker = Marker::IMPORTED_FROM.read(dir)?;
-    let Some(source) = marker.as_deref().and_then(ImportSource::parse) else { return Ok(()) };
+    let Some(content) = Marker::IMPORTED_FROM.read_bytes(dir)? else { return Ok(()) };
+    let marker = Marker::IMPORTED_FROM.path(dir);
+    let source = ImportSource::parse(&content).ok_or_else(|| {
+        let remedy = "make sure that etcd has not run since the import, and delete that file";
+        Fatal::new(format!("{} is damaged", marker.display()), remedy)
+    })?;
 
     // An etcd that runs, or was killed, may have written half a record.
     let wal = Wal::read_until_error(&source.wal_dir);
@@ -79,7 +85,7 @@ pub(in crate::node) fn check_not_stale(dir: &Path, log: &Recovered) -> Result<()
             "if no imported member has served yet and etcd has the right data, stop etcd, keep all \
              earlier imports aside, and import all members again; otherwise, or for a rehearsal, keep \
              etcd's directory, and delete {} to start without those writes",
-            Marker::IMPORTED_FROM.path(dir).display()
+            marker.display()
         ),
     ))
 }
@@ -94,11 +100,11 @@ mod tests {
         #![proptest_config(crate::seeded())]
 
         #[test]
-        fn a_source_is_read_back_with_any_path(applied_index: u64, path in "/[a-z0-9 é/\r\n]{0,12}") {
-            let source = ImportSource { applied_index, wal_dir: path.into() };
-            let text = format!("{source}\n");
-            prop_assert_eq!(ImportSource::parse(&format!("x{text}")), None);
-            prop_assert_eq!(ImportSource::parse(&text), Some(source));
+        fn a_source_is_read_back_with_any_path(applied_index: u64, path: Vec<u8>) {
+            let source = ImportSource { applied_index, wal_dir: OsStr::from_bytes(&path).into() };
+            let content = source.encode();
+            prop_assert_eq!(ImportSource::parse(&[b"x", &content[..]].concat()), None);
+            prop_assert_eq!(ImportSource::parse(&content), Some(source));
         }
     }
 }

@@ -1,6 +1,11 @@
 //! Imports from clusters of a real etcd: terms, salted passwords, members of before a restore.
 
-use std::{fs, process::Command};
+use std::{
+    ffi::OsStr,
+    fs,
+    os::unix::{ffi::OsStrExt as _, fs::symlink},
+    process::Command,
+};
 
 use nix::{
     sys::signal::{Signal, kill},
@@ -223,10 +228,7 @@ async fn an_import_notices_the_writes_of_an_etcd_that_was_restored_in_its_place(
 
     for member in pair {
         fs::remove_dir_all(site.place.path(&format!("m{member}.etcd"))).expect("wipe etcd");
-        let own =
-            format!("--name m{member} --initial-advertise-peer-urls {}", site.peer_url(member));
-        let line = format!("snapshot restore saved.db {own} {}", site.cluster(3));
-        site.tool("etcdctl", &line).expect("restore");
+        site.restore("etcdctl", "saved.db", member, 3, &format!("m{member}.etcd"));
     }
     let mut etcds = start_etcds(&site, &pair).await;
     etcdctl(&site, 0, "put key late");
@@ -244,10 +246,7 @@ async fn members_of_before_a_restore_stay_dead_and_absent_ones_stay_members() {
     // `m2` never starts.
     let started = [0, 1];
     for member in started {
-        let own =
-            format!("--name m{member} --initial-advertise-peer-urls {}", site.peer_url(member));
-        let line = format!("snapshot restore saved.db {own} {}", site.cluster(3));
-        site.tool("etcdctl", &line).expect("restore");
+        site.restore("etcdctl", "saved.db", member, 3, &format!("m{member}.etcd"));
     }
     let etcds = start_etcds(&site, &started).await;
     let identities = async || {
@@ -437,5 +436,38 @@ async fn no_empty_cluster_is_founded_beside_etcds_log_in_the_wal_dir() {
     site.refuses(0, &flags, "holds the log of an etcd").await;
     site.snapshot("import m0.etcd --data-dir new").expect("import");
     let _member = site.serve(0, &flags).await;
+    assert_eq!(site.endpoint(0).get("key").await.as_deref(), Some("value"));
+}
+
+#[tokio::test]
+async fn later_writes_are_noticed_at_any_path_and_a_damaged_marker_does_not_hide_them() {
+    let Some(_) = installed(&["etcd"]) else { return };
+    let site = Site::new();
+    let latin_1_dir = site.place.path("").join(OsStr::from_bytes(b"donn\xe9es"));
+    fs::create_dir(&latin_1_dir).expect("a directory");
+    symlink(latin_1_dir, site.place.path("m0.etcd")).expect("a link");
+    run_etcd_with(&site, "get key").await;
+    site.snapshot("import m0.etcd --data-dir new").expect("import");
+    run_etcd_with(&site, "get key").await;
+    site.refuses(0, &["--data-dir=new"], "since this member was imported").await;
+
+    fs::write(site.place.path("new/member/metastore/imported-from"), "").expect("damage");
+    site.refuses(0, &["--data-dir=new"], "imported-from is damaged").await;
+}
+
+#[tokio::test]
+async fn an_import_that_was_killed_after_its_last_file_is_repeated() {
+    let Some(_) = installed(&["etcd"]) else { return };
+    let site = Site::new();
+    run_etcd_with(&site, "user add root:secret").await;
+    site.snapshot("import m0.etcd --data-dir new").expect("import");
+    // The last steps of an import delete `unfinished`, and rename the directory.
+    let partial = site.place.path("new/member/metastore.restoring");
+    fs::rename(site.place.path("new/member/metastore"), &partial).expect("rename");
+    fs::write(partial.join("unfinished"), "").expect("write the marker");
+    site.refuses(0, &["--data-dir=new"], "metastore.restoring").await;
+
+    site.snapshot("import m0.etcd --data-dir new").expect("import again");
+    let _member = site.serve(0, &["--data-dir=new"]).await;
     assert_eq!(site.endpoint(0).get("key").await.as_deref(), Some("value"));
 }
