@@ -269,3 +269,21 @@ fn set_corrupt_alarm(member: u64, active: bool) -> AdmissionStep {
     let alarm = AlarmType::Corrupt.into();
     AdmissionStep::Propose(Op::SetAlarm(SetAlarm { member, alarm, active }))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_changes_of_the_last_hour_are_kept() {
+        let mut admissions = Admissions::new(None);
+        for minute in 0..200 {
+            let peer_url = format!("http://learner-{minute}:2380");
+            let learner = Member { id: minute + 1, peer_url, learner: true, ..Member::default() };
+            let members = Members { members: vec![learner], ..Members::default() };
+            admissions.observe(&members, Duration::from_mins(minute));
+        }
+        assert_eq!(admissions.additions.len(), 60);
+        assert_eq!(admissions.removed_learners.len(), 60);
+    }
+}

@@ -1,10 +1,10 @@
 //! `--auto-replace` with etcd's command line.
 
-use std::fs;
+use std::{fs, net::TcpListener};
 
 use serde_json::json;
 
-use super::{Running, site::Site};
+use super::{Running, process::eventually, site::Site};
 
 const HEAL: &str = "--auto-replace";
 
@@ -56,6 +56,26 @@ async fn a_member_that_was_added_by_hand_joins_a_leader_without_the_option() {
     assert_eq!(site.endpoint(1).get("key").await.as_deref(), Some("value"));
     let ids = ids(&site).await;
     assert!(ids.len() == 2 && ids.contains(&added["member"]["ID"].to_string()), "{ids:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_without_the_option_does_not_call_the_url_that_a_stranger_names() {
+    let site = Site::new();
+    let bystander = TcpListener::bind("127.0.0.1:0").expect("a port");
+    bystander.set_nonblocking(true).expect("a socket");
+    let url = format!("http://{}", bystander.local_addr().expect("an address"));
+    let advertised = format!("--initial-advertise-peer-urls={url}");
+    let list = format!("{},m1={url}", site.cluster(1));
+
+    let leader = site.serve(0, &[&site.cluster(1)]).await;
+    let _stranger = site.start(1, &[HEAL, &advertised, &list, "--initial-cluster-state=existing"]);
+    site.logged(1, "the leader runs without --auto-replace").await;
+    assert!(bystander.accept().is_err(), "the URL was called");
+
+    // With the option the leader does call, which shows that the bystander would have noticed.
+    drop(leader);
+    let _leader = site.serve(0, &[HEAL, &site.cluster(1)]).await;
+    eventually("a call", async || bystander.accept().ok()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
