@@ -268,7 +268,7 @@ impl Handle {
             // Always the case on the leader.
             Phase::Running(running) if running.applied.has(index) => return Ok(()),
             Phase::Running(running) => Some(Arc::clone(running)),
-            Phase::Forming(_) | Phase::Stopping => None,
+            Phase::Forming(_) | Phase::Removed | Phase::Stopping => None,
         };
         if let Some(running) = running {
             let mut phase = self.shared.phase.subscribe();

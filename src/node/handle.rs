@@ -15,9 +15,10 @@ use tokio::{
 };
 
 use super::{
-    applied::Applied, archiving::BackupReport, closing::StreamShutdown, corruption::CorruptionMark,
-    forwarding::Start, lease::pump::KeeperQuery, read_only::ReplicationWatch, standby::SourceClock,
-    tokens::Tokens, waiters::Waiters, watch::control::WatchStreams,
+    REMOVED, applied::Applied, archiving::BackupReport, closing::StreamShutdown,
+    corruption::CorruptionMark, forwarding::Start, lease::pump::KeeperQuery,
+    read_only::ReplicationWatch, standby::SourceClock, tokens::Tokens, waiters::Waiters,
+    watch::control::WatchStreams,
 };
 use crate::{
     check::Report,
@@ -83,6 +84,8 @@ pub(super) enum Phase {
     Forming(String),
     /// Running as a member of a cluster.
     Running(Arc<Running>),
+    /// Removed from its cluster, but still up; see [`Node::rest`](super::Node::rest).
+    Removed,
     /// Shutting down.
     Stopping,
 }
@@ -337,15 +340,16 @@ impl Handle {
             uptime: self.shared.started.elapsed(),
             ..NodeStatus::default()
         };
+        let without_raft = |why: String, forming: NodeStatus| {
+            // An operator picks the member to force by these, so a 0 would hide its writes.
+            let last = self.shared.last_at_start.get().copied().unwrap_or_default();
+            NodeStatus { doubt: Some(why), last_index: last.index, last_term: last.term, ..forming }
+        };
         let phase = self.shared.phase.borrow().clone();
         let running = match phase {
             Phase::Running(running) => running,
-            Phase::Forming(why) => {
-                // An operator picks the member to force by these, so a 0 would hide its writes.
-                let last = self.shared.last_at_start.get().copied().unwrap_or_default();
-                let LogPosition { index: last_index, term: last_term } = last;
-                return NodeStatus { doubt: Some(why), last_index, last_term, ..forming };
-            }
+            Phase::Forming(why) => return without_raft(why, forming),
+            Phase::Removed => return without_raft(REMOVED.to_owned(), forming),
             Phase::Stopping => return forming,
         };
         let status = running.status.borrow().clone();
@@ -507,6 +511,7 @@ pub(super) fn not_running(phase: &Phase) -> Rejected {
     Rejected::NotApplied(match phase {
         Phase::Forming(waiting) => waiting.clone(),
         Phase::Running(_) => "this node is starting".to_owned(),
+        Phase::Removed => REMOVED.to_owned(),
         Phase::Stopping => "this node is stopping; ask another".to_owned(),
     })
 }

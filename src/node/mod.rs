@@ -294,7 +294,7 @@ impl Node {
 
     /// Stops a node that was removed from its cluster. Its API goes on, and tells clients so.
     pub async fn rest(&self) {
-        self.halt(Phase::Forming(REMOVED.to_owned())).await;
+        self.halt(Phase::Removed).await;
         slog::warn!(self.parts.logger, "{REMOVED}");
     }
 

@@ -155,7 +155,7 @@ impl Handle {
                 let published = running.replication.0.borrow();
                 published.record.is_read_only() || (self.shared.follows && published.is_empty)
             }
-            Phase::Forming(_) | Phase::Stopping => self.shared.follows,
+            Phase::Forming(_) | Phase::Removed | Phase::Stopping => self.shared.follows,
         }
     }
 

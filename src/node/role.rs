@@ -135,6 +135,11 @@ impl Handle {
         }
     }
 
+    /// Returns whether this member was removed from its cluster, and stays up without serving.
+    pub(crate) fn is_removed(&self) -> bool {
+        matches!(*self.shared.phase.borrow(), Phase::Removed)
+    }
+
     /// Returns whether this member runs, but takes no part in its cluster because it doubts its data.
     pub fn is_in_doubt(&self) -> bool {
         self.joined().is_ok_and(|running| running.inbox.suspension().is_some())
@@ -179,7 +184,7 @@ impl Handle {
                 Phase::Forming(_) if !led => return true,
                 Phase::Forming(_) => None,
                 Phase::Running(running) => Some(LeaderLink::of(running)),
-                Phase::Stopping => return false,
+                Phase::Removed | Phase::Stopping => return false,
             };
             if let Some(link) = link {
                 return link.until(led).await;
@@ -200,7 +205,7 @@ impl Handle {
             // The stream may be about to open.
             Phase::Running(running) if running.role.borrow().leader_id != 0 => Instant::now(),
             Phase::Running(_) => *self.shared.leader_lost.borrow(),
-            Phase::Forming(_) | Phase::Stopping => return false,
+            Phase::Forming(_) | Phase::Removed | Phase::Stopping => return false,
         };
         let time_limit = lost + self.election_timeout();
         let is_led = timeout_at(time_limit, self.until_led(true)).await.unwrap_or(false);

@@ -389,7 +389,7 @@ impl Client {
         let says_any = |signs: &[&str]| signs.iter().any(|sign| error.says(sign));
         // The last two come from a member with a leader. A caller that repeats by itself has
         // better ones to ask.
-        says_any(&["no leader", "not supported for learner", "has not joined"])
+        says_any(&["no leader", "not supported for learner", "has not joined", "was removed"])
             || (self.repeats && says_any(&["is catching up", "leader changed"]))
     }
 

@@ -1,4 +1,5 @@
-//! Sends gRPC clients to other members while this one joins, or catches up after its start.
+//! Sends gRPC clients to other members while this one joins, catches up after its start, or stays up after
+//! its removal.
 //!
 //! Such a member of etcd serves no connection, so clients leave it out. This one has to answer probes
 //! and operators. But calls that waited here for a long copy would time out, and leases expire. So:
@@ -40,15 +41,19 @@ const GREETING_POLL: time::Duration = time::Duration::from_millis(25);
 /// answer a write that has reached a service.
 const NEVER_SENT: &str = "there is no connection available";
 
-/// Reason why this member cannot serve yet, although others probably can.
+/// Reason why this member cannot serve, although others probably can.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Obstacle {
     Joining,
     CatchingUp,
+    Removed,
 }
 
 impl Obstacle {
     fn of(etcd: &Etcd) -> Option<Self> {
+        if etcd.handle().is_removed() {
+            return Some(Self::Removed);
+        }
         if etcd.handle().is_joining() {
             return Some(Self::Joining);
         }
@@ -65,6 +70,7 @@ impl Obstacle {
         status::not_ready(match self {
             Self::Joining => "it has not joined its cluster yet",
             Self::CatchingUp => "it is catching up",
+            Self::Removed => "it was removed from its cluster",
         })
     }
 }
@@ -119,6 +125,7 @@ impl Diversion {
             || matches!(Credentials::of_call(headers, request.extensions()), Credentials::Token(_));
         let is_voter = obstacle == Obstacle::CatchingUp;
         let may_serve = match client {
+            _ if obstacle == Obstacle::Removed => false,
             _ if is_keep_alive(method) => is_voter,
             ClientKind::Failover if leader::is_required(headers) => false,
             _ => method.for_learners || (is_voter && may_be_local(method)),

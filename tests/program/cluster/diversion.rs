@@ -1,4 +1,4 @@
-//! Calls of clients that fail over, at a member that joins or catches up.
+//! Calls of clients that fail over, at a member that joins, catches up or was removed.
 
 use futures_util::stream;
 use metastore::proto::etcdserverpb::{
@@ -10,7 +10,7 @@ use tonic::{Code, Request, Status, transport::Channel};
 
 use super::{
     durability::write_past,
-    process::{Cluster, eventually, metastore},
+    process::{Cluster, Endpoint, eventually, metastore},
 };
 use crate::disk_full::incompressible;
 
@@ -78,6 +78,37 @@ async fn a_joining_member_diverts_calls_until_it_has_joined() {
     assert_eq!(eventually("a read", read).await.get_ref().count, 0, "the write had no effect");
 }
 
+#[tokio::test]
+async fn a_removed_member_that_stays_up_diverts_calls() {
+    let cluster = Cluster::start_with(3, &[("--auto-replace", "true")]).await;
+    let remaining = cluster.http(1);
+    cluster.lead(1).await;
+    remaining.remove_member(3).await;
+    cluster.node(3).wait_log("stop it, or start it again").await;
+
+    assert_diverts(&cluster, 3, "it was removed").await;
+    let stale = KvClient::new(channel(&cluster, 3)).range(of_go_client(range(true))).await;
+    assert_unavailable(stale, "it was removed");
+    let endpoints = format!("--endpoints={},{}", cluster.http(3).url(), remaining.url());
+    let put = metastore(&["put", "key", "value", &endpoints]);
+    assert!(put.status.success(), "{put:?}");
+
+    enable_users(remaining).await;
+    let put = metastore(&["put", "key", "value", "--user=root:x", &endpoints]);
+    assert!(put.status.success(), "{put:?}");
+}
+
+/// Switches authentication on, with the user `root` and the password `x`.
+async fn enable_users(member: &Endpoint) {
+    for (call, body) in [
+        ("user/add", r#"{"name":"root","password":"x"}"#),
+        ("user/grant", r#"{"user":"root","role":"root"}"#),
+        ("enable", "{}"),
+    ] {
+        member.expect(200, Method::POST, &format!("/v3/auth/{call}"), body).await;
+    }
+}
+
 /// Returns a cluster whose member 3 is copying a snapshot from member 1.
 async fn with_copying_member() -> Cluster {
     let options = [("--snapshot-count", "50"), ("--snapshot-send-rate", "1MiB")];
@@ -112,13 +143,7 @@ async fn a_member_that_copies_gives_no_back_up_and_renews_no_lease_without_a_use
     let mut maintenance = MaintenanceClient::new(channel(&cluster, 3));
     assert_unavailable(maintenance.snapshot(SnapshotRequest {}).await, "behind its leader");
 
-    leader
-        .expect(200, Method::POST, "/v3/auth/user/add", r#"{"name":"root","password":"x"}"#)
-        .await;
-    leader
-        .expect(200, Method::POST, "/v3/auth/user/grant", r#"{"user":"root","role":"root"}"#)
-        .await;
-    leader.expect(200, Method::POST, "/v3/auth/enable", "{}").await;
+    enable_users(leader).await;
     let refusal =
         copying.request(Method::POST, "/-/leases/8/keepalive", "").await.expect("an answer");
     assert_eq!(refusal.status, 503);
