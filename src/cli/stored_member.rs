@@ -118,8 +118,8 @@ pub(super) fn open_restored(dir: &Path, wal_dir: Option<&str>) -> Result<EtcdDir
     let if_restored = match cause.is_empty() {
         true => "",
         false => {
-            "after a restore, name the same --wal-dir as it did, or repeat it into an empty \
-                  directory if it failed; otherwise "
+            "after a restore, give its files to this user and name the same --wal-dir as it did, or \
+             repeat it into an empty directory if it failed; otherwise "
         }
     };
     Err(Fatal::new(

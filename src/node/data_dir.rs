@@ -39,7 +39,7 @@ use crate::{
     proto::LogPosition,
     raftlog::{self, Recovered, Watermark},
     storage::{
-        DiskSpace, Family, RAFT_FAMILIES,
+        DiskSpace, Family, RAFT_FAMILIES, directory,
         own_files::{self, RAFT, SNAP},
         removal,
         rocks::{Budget, Kind, RocksEngine, create_directory, probe, sync_directory},
@@ -89,11 +89,8 @@ impl DataDir {
     /// When it cannot be created, or its disk is not mounted or has too little free space.
     pub fn open(root: PathBuf) -> Result<Self, Fatal> {
         check_mounted(&root.join(RAFT))?;
-        create_directory(&root.join(SNAP)).map_err(|e| {
-            Fatal::new(
-                format!("cannot create the data directory {}: {e}", root.display()),
-                "check that it can be written, or name another with --data-dir",
-            )
+        create_directory(&root.join(SNAP)).map_err(|cause| {
+            directory::fatal("create the data directory", &root, &cause.to_string())
         })?;
         let free = free_bytes(&root);
         if free < DiskSpace::MIN_FREE {

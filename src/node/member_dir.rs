@@ -51,6 +51,7 @@ use crate::{
     error::Fatal,
     raftlog::{FOUNDING_POSITION, Watermark},
     storage::{
+        directory::in_use,
         own_files::{self, RAFT, SNAP, holds_member},
         rocks::prepare_logs,
     },
@@ -58,7 +59,9 @@ use crate::{
 
 use blank::{Membership, check_not_blank};
 use numbered::NumberedDir;
-use readable::{check_file_readable, check_log_readable, check_mounted, check_readable};
+use readable::{
+    check_enterable, check_file_readable, check_log_readable, check_mounted, check_readable,
+};
 use step::Step;
 
 /// etcd's database, below `member`. Every version opens it before it reads or creates a log.
@@ -152,6 +155,7 @@ impl MemberDir {
     /// When such a place exists and cannot be read, as after a restore or a start with sudo.
     pub(crate) fn check_visible(&self) -> Result<(), Fatal> {
         check_mounted(&self.root)?;
+        check_enterable(&self.root)?;
         let member = self.member();
         let below = [self.data(), member.join("snap"), member.join("wal")];
         [member].iter().chain(&below).try_for_each(|place| check_readable(place))?;
@@ -493,7 +497,8 @@ impl MemberDir {
             leftovers(&self.converting())?;
         }
         Step::Delete(self.converting()).run()?;
-        make(&self.converting())?;
+        // A conversion that has filled the disk must not leave it full.
+        make(&self.converting()).inspect_err(|_| drop(Step::Delete(self.converting()).run()))?;
         self.commit_conversion()?;
         self.settle()?;
         Ok(self.data().join(IMPORTED))
@@ -567,11 +572,4 @@ pub(super) fn retry_locked<T>(dir: &Path, read: impl Fn() -> Result<T, Fatal>) -
         let _lock = lock_database(dir)?;
         read()
     })
-}
-
-fn in_use(dir: &Path) -> Fatal {
-    Fatal::new(
-        format!("data directory {} is in use by another process", dir.display()),
-        "stop it or give this node another --data-dir",
-    )
 }

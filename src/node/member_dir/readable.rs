@@ -37,6 +37,14 @@ pub(super) fn check_readable(dir: &Path) -> Result<(), Fatal> {
     }
 }
 
+/// Refuses a directory that cannot be entered. It need not exist, and need not be listable.
+pub(super) fn check_enterable(dir: &Path) -> Result<(), Fatal> {
+    match fs::metadata(dir.join(".")) {
+        Err(cause) if dir.is_dir() => Err(hidden(dir, &cause)),
+        _ => Ok(()),
+    }
+}
+
 /// Refuses a path that goes through a link to a disk that is not mounted. It need not exist.
 pub(in crate::node) fn check_mounted(path: &Path) -> Result<(), Fatal> {
     path.ancestors().filter(|above| leads_nowhere(above)).try_for_each(check_readable)

@@ -10,7 +10,10 @@ use std::{
 use crate::{
     error::Fatal,
     node::etcd_member::store_member_id,
-    storage::rocks::{create_directory, sync_directory},
+    storage::{
+        directory::fatal,
+        rocks::{create_directory, sync_directory},
+    },
 };
 
 /// Change of a data directory.
@@ -62,15 +65,13 @@ impl Step {
             Self::DeleteIfEmpty(dir) => ("delete", dir, Ok(())),
         };
         outcome.map_err(|cause| {
-            let remedy = match (self, cause.kind()) {
+            let failure = fatal(action, path, &cause.to_string());
+            match (self, cause.kind()) {
                 (Self::CopyLink(..), ErrorKind::AlreadyExists) => {
-                    "rename that file, and start again"
+                    Fatal::new(failure.what, "rename that file, and start again")
                 }
-                _ => {
-                    "check that the data directory can be written, or name another with --data-dir"
-                }
-            };
-            Fatal::new(format!("cannot {action} {}: {cause}", path.display()), remedy)
+                _ => failure,
+            }
         })?;
         sync_directory(parent(path))
     }

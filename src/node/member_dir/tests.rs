@@ -197,6 +197,12 @@ fn an_uncommitted_conversion_of_either_layout_begins_again() {
     assert!(refusal.what.contains("notes lies among the files"), "{refusal}");
 
     fs::remove_file(dir.converting().join("notes")).unwrap();
+    let fill_disk = |target: &Path| {
+        create(target, &["raft/half"]);
+        Err(Fatal::storage("write", "No space left on device"))
+    };
+    assert!(dir.convert(fill_disk).is_err() && !dir.converting().exists());
+
     dir.convert(make).unwrap();
     assert_eq!(Vec::from_iter(tree(&dir.data()).into_keys()), [IMPORTED, "whole"]);
     assert!(tree(&dir.root).keys().all(|path| path.starts_with(MEMBER)));

@@ -128,16 +128,30 @@ async fn a_restore_of_another_user_gets_the_advice_to_change_its_owner() {
     let site = Site::new();
     save_two(&site).await;
     put_restored(&site, tool, 0, 1);
-    for name in ["", "snap", "snap/db", "wal", "wal/0000000000000000-0000000000000000.wal"] {
-        site.tool("chmod", &format!("0 m0.etcd/member/{name}")).expect("close it");
+    let log = "member/wal/0000000000000000-0000000000000000.wal";
+    for name in ["", "member", "member/snap", "member/snap/db", "member/wal", log] {
+        site.tool("chmod", &format!("0 m0.etcd/{name}")).expect("close it");
         let as_etcd = site.place.etcd(&site.flags(0));
         for command in [as_etcd, own_command(&site, 0, &["--data-dir=m0.etcd"])] {
             site.ends(0, start_unprivileged(&site, command), 1, "chown -R").await;
         }
-        site.tool("chmod", &format!("700 m0.etcd/member/{name}")).expect("open it");
+        site.tool("chmod", &format!("700 m0.etcd/{name}")).expect("open it");
     }
     let _member = site.serve(0, &[]).await;
     assert_eq!(value(&site, 0).await.as_deref(), Some("new"));
+}
+
+#[tokio::test]
+async fn a_member_that_cannot_use_its_files_is_not_sent_to_an_empty_directory() {
+    let site = Site::new();
+    site.serve(0, &[]).await.terminate().await;
+    for (mode, name) in [("0", "raft/CURRENT"), ("500", "raft"), ("500", "")] {
+        site.tool("rm", "-rf m0.etcd/member/metastore/snap").expect("leave something to create");
+        site.tool("chmod", &format!("{mode} m0.etcd/member/metastore/{name}")).expect("close it");
+        let started = start_unprivileged(&site, site.place.etcd(&site.flags(0)));
+        site.ends(0, started, 1, "chown -R; only a new member may take another --data-dir").await;
+        site.tool("chmod", &format!("700 m0.etcd/member/metastore/{name}")).expect("open it");
+    }
 }
 
 #[tokio::test]

@@ -4,6 +4,10 @@ use std::{fs::File, path::Path};
 
 use crate::error::Fatal;
 
+/// End of each remedy for a data directory that cannot be used. With the same flags and an empty
+/// directory, a member that has data could found an empty cluster under the same ids.
+const ONLY_NEW_MEMBER: &str = "only a new member may take another --data-dir";
+
 /// Syncs a directory, so that the names in it are durable.
 ///
 /// # Errors
@@ -17,13 +21,10 @@ pub fn sync_directory(dir: &Path) -> Result<(), Fatal> {
 /// and the system give their reasons only as text.
 pub fn fatal(action: &str, dir: &Path, cause: &str) -> Fatal {
     let has = |texts: &[&str]| texts.iter().any(|text| cause.contains(text));
-    let dir = dir.display();
     if has(&["lock hold by current process", "While lock file"]) {
-        return Fatal::new(
-            format!("data directory {dir} is in use by another process"),
-            "stop it or give this node another --data-dir",
-        );
+        return in_use(dir);
     }
+    let dir = dir.display();
     let what = format!("cannot {action} {dir}: {cause}");
     // The database lacks one of its files.
     let incomplete = action == "open" && has(&["No such file or directory"]);
@@ -31,13 +32,21 @@ pub fn fatal(action: &str, dir: &Path, cause: &str) -> Fatal {
         Fatal::corrupt(what)
     } else if has(&["No space left", "quota exceeded"]) {
         Fatal::new(what, "free space on that disk, then try again")
-    } else if has(&["Permission denied", "Read-only file system", "Operation not permitted"]) {
-        Fatal::new(what, "let this user write there or give this node another --data-dir")
+    } else if has(&["Permission denied", "Operation not permitted"]) {
+        Fatal::new(what, format!("let this user write there, as with chown -R; {ONLY_NEW_MEMBER}"))
+    } else if has(&["Read-only file system"]) {
+        Fatal::new(what, format!("check that disk, and mount it for writing; {ONLY_NEW_MEMBER}"))
     } else if has(&["Not a directory", "is not directory", "File exists"]) {
-        Fatal::new(what, "move the file away or give this node another --data-dir")
+        Fatal::new(what, format!("move the file away; {ONLY_NEW_MEMBER}"))
     } else if has(&["Column families not opened"]) {
         Fatal::new(what, "start it with the version of metastore that wrote it")
     } else {
         Fatal::storage(format!("cannot {action} {dir}"), cause)
     }
+}
+
+/// Creates the error for a data directory that another process has locked.
+pub fn in_use(dir: &Path) -> Fatal {
+    let what = format!("data directory {} is in use by another process", dir.display());
+    Fatal::new(what, format!("stop it; {ONLY_NEW_MEMBER}"))
 }

@@ -132,7 +132,7 @@ fn each_database_error_names_its_remedy() {
     for (cause, remedy) in [
         ("IO error: No space left on device: While appending to file", "free space"),
         ("IO error: while open a file for lock: LOCK: Permission denied", "let this user"),
-        ("IO error: While mkdir: Read-only file system", "let this user write"),
+        ("IO error: While mkdir: Read-only file system", "mount it for writing"),
         ("Corruption: block checksum mismatch", "the data directory is damaged"),
         ("Invalid argument: Column families not opened: x", "start it with the version"),
         ("IO error: Too many open files", "ulimit -n"),
@@ -253,7 +253,7 @@ fn an_open_database_is_refused_to_others_by_name() {
         let engine = open(dir.path(), kind);
         let expected = format!(
             "data directory {} is in use by another process; \
-             stop it or give this node another --data-dir",
+             stop it; only a new member may take another --data-dir",
             dir.path().display()
         );
         assert_eq!(refusal(dir.path(), kind), expected);
@@ -273,7 +273,7 @@ fn a_path_that_cannot_be_written_is_refused_by_name() {
     for path in [file.clone(), file.join("raft")] {
         let text = refusal(&path, Kind::Raft);
         assert!(text.starts_with(&format!("cannot create {}: ", path.display())), "{text}");
-        let remedy = "; move the file away or give this node another --data-dir";
+        let remedy = "; move the file away; only a new member may take another --data-dir";
         assert!(text.ends_with(remedy), "{text}");
     }
     assert_eq!(fs::read(&file).unwrap(), b"x");
@@ -292,7 +292,7 @@ fn a_directory_without_write_permission_is_refused_by_name() {
     for path in [dir.path().to_path_buf(), dir.path().join("new")] {
         let text = refusal(&path, Kind::Raft);
         assert!(text.contains("Permission denied"), "{text}");
-        let remedy = "; let this user write there or give this node another --data-dir";
+        let remedy = "as with chown -R; only a new member may take another --data-dir";
         assert!(text.ends_with(remedy), "{text}");
     }
 }
