@@ -8,6 +8,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use prost::Message as _;
 use rustix::fs::{FlockOperation, flock};
 use serde_json::json;
 
@@ -15,9 +16,12 @@ use super::{Report, contents, failed, import};
 use crate::{
     config::{check_path, resolve_data_dir},
     error::Fatal,
-    machine::{self, Contents, Imported, ObsoleteRecords, Revisions},
+    machine::{self, Imported, ObsoleteRecords, Revisions},
     node::{self, ImportSource, MemberDir},
-    proto::Members,
+    proto::{
+        Members,
+        etcdserverpb::{AlarmMember, AlarmType},
+    },
     storage::{
         bolt::{Pair, Reader},
         etcd_wal::{self, Wal},
@@ -30,6 +34,10 @@ const DATABASE: &str = "member/snap/db";
 /// Remedy for files that etcd did not close. etcd 3.4 stores its log position only with a key.
 const STOP_CLEANLY: &str = "start the etcd cluster, put any key, stop it with SIGTERM, and import \
     all members again, because earlier imports then lack writes";
+
+/// Addition to that remedy. etcd refuses the put under an alarm or above its quota, and may still log it.
+const DISARM_FIRST: &str =
+    "; for that put, disarm its alarms, and after NOSPACE raise --quota-backend-bytes";
 
 /// Remedy for a member that cannot be decoded. etcd stores URLs without a host or with an invalid port.
 const CORRECT_URL: &str = "start the etcd cluster, correct that member with `etcdctl member update` \
@@ -75,7 +83,7 @@ impl Import {
         let (own_id, members, imported, alarms) =
             MemberDir::new(&self.data_dir)?.create(|dir| {
                 let source = EtcdDir::read(&self.source, self.wal_dir.as_deref(), lock)?;
-                let (members, imported, Contents { applied_index, alarms, .. }) =
+                let Converted { members, imported, applied_index, alarms } =
                     source.import_to(dir)?;
                 ImportSource { applied_index, wal_dir: source.wal_dir }.store(dir)?;
                 Ok((source.wal.owner.member_id, members, imported, alarms))
@@ -87,7 +95,7 @@ impl Import {
         let json = json!({
             "source": self.source.to_string_lossy(), "data_dir": dir.to_string(),
             "revision": revision, "keys": keys, "leases": leases, "members": names,
-            "alarms_left_out": alarms,
+            "alarms_left_out": alarms.len(),
         });
         let mut text = format!(
             "imported {} to {dir}: revision {revision}, {keys} keys, {leases} leases, cluster {:x} \
@@ -97,10 +105,7 @@ impl Import {
             self.source.display(),
             members.cluster_id,
         );
-        if alarms > 0 {
-            text += "\nleft out: etcd's alarms; if `etcdctl alarm list` names this member as CORRUPT, do \
-                not use its data";
-        }
+        text += &note_on_alarms(&alarms);
         if !has_started_majority(&members) {
             text += "\nthe cluster needs a member that was added and had not started; if that has no data, ";
             text += SEE_MANUAL;
@@ -113,6 +118,21 @@ impl Import {
 /// Only members with data count at the founding.
 fn has_started_majority(members: &Members) -> bool {
     members.has_majority(|voter| !voter.name.is_empty())
+}
+
+/// Returns the line of the report on etcd's alarms, if there are any. It names each, because asking etcd
+/// would need another start of it.
+fn note_on_alarms(alarms: &[AlarmMember]) -> String {
+    if alarms.is_empty() {
+        return String::new();
+    }
+    let describe = |alarm: &AlarmMember| {
+        format!("{} of member {:x}", alarm.alarm().as_str_name(), alarm.member_id)
+    };
+    let list = alarms.iter().map(describe).collect::<Vec<_>>().join(", ");
+    let is_corrupt = alarms.iter().any(|alarm| alarm.alarm() == AlarmType::Corrupt);
+    let advice = if is_corrupt { "; do not use the data of a CORRUPT member" } else { "" };
+    format!("\nleft out: etcd's alarms: {list}{advice}")
 }
 
 /// Returns the remedy for a database without a log that fits it. The database may be the newest copy, and
@@ -142,6 +162,16 @@ fn lock_against_etcd(root: &Path) -> Result<File, Fatal> {
     Ok(lock)
 }
 
+/// Summary of a directory of etcd whose data have been written in metastore's format.
+struct Converted {
+    members: Members,
+    imported: Imported,
+    /// Index of the last entry that etcd's database had applied.
+    applied_index: u64,
+    /// Alarms of etcd, which are left out.
+    alarms: Vec<AlarmMember>,
+}
+
 /// Data directory of etcd, locked against a start of etcd.
 #[derive(Debug)]
 pub struct EtcdDir {
@@ -166,10 +196,12 @@ impl EtcdDir {
         let wal_dir = wal_dir.map_or_else(|| root.join("member/wal"), Path::to_owned);
         let wal = Wal::read(&wal_dir).map_err(|cause| {
             let what = format!("cannot read etcd's log in {}: {cause}", wal_dir.display());
-            if cause.kind() == ErrorKind::NotFound {
-                return Fatal::new(what, remedy_without_log(&database));
-            }
-            Fatal::new(what, format!("{CHECK_WAL_DIR} {STOP_CLEANLY}; if that fails, {SEE_MANUAL}"))
+            let remedy = match cause.kind() {
+                ErrorKind::NotFound => remedy_without_log(&database),
+                ErrorKind::PermissionDenied => "import as a user who may read it".to_owned(),
+                _ => format!("{CHECK_WAL_DIR} {STOP_CLEANLY}; if that fails, {SEE_MANUAL}"),
+            };
+            Fatal::new(what, remedy)
         })?;
         Ok(Self { root: root.to_owned(), database, wal_dir, wal, _lock: lock })
     }
@@ -196,8 +228,8 @@ impl EtcdDir {
         MemberDir::new(&self.root)?.convert(|dir| self.import_to(dir).map(drop))
     }
 
-    /// Returns the members, a summary of the imported data, and one of etcd's database.
-    fn import_to(&self, dir: &Path) -> Result<(Members, Imported, Contents), Fatal> {
+    /// Writes the data of a member to `dir`.
+    fn import_to(&self, dir: &Path) -> Result<Converted, Fatal> {
         let (reader, contents) = contents(&self.database).map_err(|fatal| {
             Fatal::new(fatal.what, format!("check the disk, keep this directory, and {SEE_MANUAL}"))
         })?;
@@ -217,14 +249,13 @@ impl EtcdDir {
             self.check_log_is_own(&reader)?;
             let root = self.root.display();
             let what = format!("{unapplied} writes in {root} may be only in etcd's log (WAL)");
-            // etcd refuses that put under an alarm, and still logs it.
-            let disarm =
-                if contents.alarms > 0 { "; disarm its alarms before the put" } else { "" };
+            let disarm = if contents.alarms > 0 { DISARM_FIRST } else { "" };
             let remedy =
                 format!("{CHECK_WAL_DIR} {STOP_CLEANLY}{disarm}; if that fails, {SEE_MANUAL}");
             return Err(Fatal::new(what, remedy));
         }
         let members = self.members(&reader)?;
+        let alarms = self.alarms(&reader)?;
         let id = self.wal.owner.member_id;
         let obsolete =
             if self.is_unused() { ObsoleteRecords::Count } else { ObsoleteRecords::Ignore };
@@ -236,7 +267,7 @@ impl EtcdDir {
         } else {
             node::found_continued(dir, id, &members, self.wal.term, fill)?
         };
-        Ok((members, imported, contents))
+        Ok(Converted { members, imported, applied_index: contents.applied_index, alarms })
     }
 
     /// Refuses the log of another cluster. The database of a member that was killed early may lack that
@@ -287,6 +318,13 @@ impl EtcdDir {
             return Err(unfit("an id is 0 or occurs twice".to_owned()));
         }
         Ok(members)
+    }
+
+    /// Returns the raised alarms. etcd stores each as a key without a value (`schema/alarm.go`).
+    fn alarms(&self, reader: &Reader) -> Result<Vec<AlarmMember>, Fatal> {
+        let pairs = self.bucket(reader, b"alarm")?;
+        // The alarms are left out anyway, so one that cannot be decoded must not stop the import.
+        Ok(pairs.iter().map(|(key, _)| AlarmMember::decode(&key[..]).unwrap_or_default()).collect())
     }
 
     fn bucket(&self, reader: &Reader, name: &[u8]) -> Result<Vec<Pair>, Fatal> {

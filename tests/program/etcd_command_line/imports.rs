@@ -324,7 +324,7 @@ async fn a_sole_founder_refuses_writes_once_a_quorum_of_its_etcds_has_called() {
 }
 
 #[tokio::test]
-async fn an_import_says_that_it_leaves_alarms_out() {
+async fn an_import_names_the_alarms_that_it_leaves_out() {
     let Some(_) = installed(&["etcd"]) else { return };
     let site = Site::new();
     let mut etcds = start_etcds(&site, &[0, 1]).await;
@@ -334,7 +334,40 @@ async fn an_import_says_that_it_leaves_alarms_out() {
     site.call(0, "maintenance/alarm", alarm).await;
     stop(&mut etcds[0]);
     let report = site.snapshot("import m0.etcd --data-dir new").expect("import");
-    assert!(report.contains("left out: etcd's alarms"), "{report}");
+    let id: u64 = id.as_str().and_then(|id| id.parse().ok()).expect("an id");
+    let note = format!("left out: etcd's alarms: CORRUPT of member {id:x}; do not use the data");
+    assert!(report.contains(&note), "{report}");
+}
+
+#[tokio::test]
+async fn the_remedy_for_an_etcd_above_its_quota_works() {
+    let Some(_) = installed(&["etcd"]) else { return };
+    let site = Site::new();
+    let start_with_quota = async |bytes: u32| {
+        let mut command = Command::new("etcd");
+        command.args(site.flags(0)).arg(format!("--quota-backend-bytes={bytes}")).args(QUICK);
+        command.arg(site.cluster(1)).current_dir(site.place.path(""));
+        let etcd = site.place.start("log-etcd", command);
+        let line = format!("--endpoints {} get key", site.client_url(0));
+        eventually("a read", async || site.tool("etcdctl", &line).ok()).await;
+        etcd
+    };
+    run_etcd_with(&site, "get key").await;
+    let mut etcd = start_with_quota(1000).await;
+    let put = format!("--endpoints {} put key refused", site.client_url(0));
+    assert!(site.tool("etcdctl", &put).expect_err("no space").contains("space exceeded"));
+    // etcd logs a revocation under the alarm too.
+    site.call(0, "lease/revoke", json!({"ID": 1})).await;
+    stop(&mut etcd);
+    // Later versions of etcd store their position in the log with every entry.
+    let Err(refusal) = site.snapshot("import m0.etcd --data-dir new") else { return };
+    assert!(refusal.contains("--quota-backend-bytes"), "{refusal}");
+
+    let mut etcd = start_with_quota(1 << 30).await;
+    etcdctl(&site, 0, "alarm disarm");
+    etcdctl(&site, 0, "put key value");
+    stop(&mut etcd);
+    site.snapshot("import m0.etcd --data-dir new").expect("import");
 }
 
 #[tokio::test]
