@@ -231,6 +231,9 @@ impl Survey {
     pub(super) fn why_missed_at(&self, url: &str) -> &str {
         match self.answer(url) {
             Some(Err(failure)) => &failure.why,
+            Some(Ok(report)) if report.hello.cluster_id == 0 => {
+                "the process there is in no cluster"
+            }
             Some(Ok(_)) => "that URL leads to this member, or to a third process",
             None => "not asked: the call came late, or this member lists only https URLs",
         }
