@@ -220,8 +220,8 @@ async fn add(client: &mut Client, out: &mut Output, mut new: Member, follow: &st
     let start = start_command(&new, &answer.members) + follow;
     if !out.is_json {
         note(&format!(
-            "added member {id}; start it with an empty data directory, adding the other members' \
-             options, such as those for clients, TLS and back-ups:"
+            "added member {id}; start it with an empty data directory, adding its address for \
+             clients and the other members' options, such as those for TLS and back-ups:"
         ));
     }
     out.report(&start, &json!({"id": id, "peer_urls": new.peer_ur_ls, "start": start}))
