@@ -56,6 +56,7 @@ pub struct Error {
 
 /// Remedies, by a part of the server's message. Clients of etcd rely on these texts too.
 const REMEDIES: &[(&str, &str)] = &[
+    ("was removed from", "name another member with --endpoints"),
     ("member is not ready", "wait for it, or name another member with --endpoints"),
     ("supported for learner", "name a voter with --endpoints"),
     (

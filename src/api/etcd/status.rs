@@ -3,7 +3,10 @@
 use tonic::{Code, Status};
 
 use crate::{
-    api::auth::Unidentified, error::Rejected, machine::MAX_RESPONSE_BYTES, node::Leadership,
+    api::auth::Unidentified,
+    error::Rejected,
+    machine::MAX_RESPONSE_BYTES,
+    node::{Leadership, REMOVED},
     proto::Refused,
 };
 
@@ -249,6 +252,8 @@ pub(super) fn not_ready(why: &str) -> Status {
 /// Returns the status for a rejected request, given the role of this node.
 pub fn rejected(rejected: Rejected, leadership: Leadership) -> Status {
     match rejected {
+        // Clients cannot tell from "server stopped" that a write has had no effect.
+        Rejected::NotApplied(why) if why == REMOVED => not_ready(&why),
         Rejected::NotApplied(_) if leadership.stopping => Error::Stopped.into(),
         Rejected::NotApplied(_) if leadership.leader_id == 0 => Error::NoLeader.into(),
         Rejected::NotApplied(_) => Error::LeaderChanged.into(),

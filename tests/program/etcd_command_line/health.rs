@@ -241,3 +241,25 @@ async fn a_late_founder_is_not_healthy_while_it_copies_the_data() {
     }
     assert!(!site.log(2).contains(READY), "{}", site.log(2));
 }
+
+#[tokio::test]
+async fn a_removed_member_that_stays_up_is_not_serving_and_says_why() {
+    let site = Site::new();
+    let _first = site.serve(0, &["--auto-replace", &site.cluster(1)]).await;
+    let joining = ["--auto-replace", &site.cluster(2), "--initial-cluster-state=existing"];
+    let _second = site.serve(1, &joining).await;
+    let id = site.endpoint(1).try_status().await.expect("a status")["id"].to_string();
+    let removal = json!({"ID": id.trim_matches('"')});
+    let remove = async || site.call(0, "cluster/member/remove", removal.clone()).await;
+    eventually("the removal", async || remove().await["header"].is_object().then_some(())).await;
+    site.logged(1, "stop it, or start it again").await;
+
+    let channel = Channel::from_shared(site.client_url(1)).expect("a URL").connect_lazy();
+    let answer = HealthClient::new(channel).check(HealthCheckRequest::default()).await;
+    assert_eq!(answer.expect("an answer").get_ref().status(), ServingStatus::NotServing);
+    let refusal = site.call(1, "kv/put", json!({"key": "a2V5"})).await.to_string();
+    assert!(refusal.contains("was removed"), "{refusal}");
+    let read = metastore(&["get", "key", "--timeout=2s", "--endpoints", &site.client_url(1)]);
+    let advice = String::from_utf8_lossy(&read.stderr);
+    assert!(advice.contains("was removed") && !advice.contains("wait for it"), "{advice}");
+}
