@@ -9,7 +9,7 @@ use std::{
 
 use crate::{
     error::Fatal,
-    storage::{own_files, rocks::sync_directory},
+    storage::{directory, own_files, rocks::sync_directory},
 };
 
 /// Name of a file that is written atomically and durably.
@@ -61,7 +61,7 @@ impl Marker {
         match fs::read(self.path(dir)) {
             Ok(bytes) => Ok(Some(bytes)),
             Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(cause) => Err(self.failure("read", dir, cause)),
+            Err(cause) => Err(self.failure("read", dir, &cause)),
         }
     }
 
@@ -94,16 +94,16 @@ impl Marker {
             file.sync_all()?;
             fs::rename(&next, self.path(dir))
         });
-        written.map_err(|cause| self.failure("write", dir, cause))?;
+        written.map_err(|cause| self.failure("write", dir, &cause))?;
         sync_directory(dir)
     }
 
     pub fn delete(self, dir: &Path) -> Result<(), Fatal> {
-        fs::remove_file(self.path(dir)).map_err(|cause| self.failure("delete", dir, cause))?;
+        fs::remove_file(self.path(dir)).map_err(|cause| self.failure("delete", dir, &cause))?;
         sync_directory(dir)
     }
 
-    fn failure(self, action: &str, dir: &Path, cause: io::Error) -> Fatal {
-        Fatal::storage(format!("{action} {}", self.path(dir).display()), cause)
+    fn failure(self, action: &str, dir: &Path, cause: &io::Error) -> Fatal {
+        directory::fatal(action, &self.path(dir), &cause.to_string())
     }
 }

@@ -62,7 +62,8 @@ pub(in crate::node) fn check_not_stale(dir: &Path, log: &Recovered) -> Result<()
     let Some(content) = Marker::IMPORTED_FROM.read_bytes(dir)? else { return Ok(()) };
     let marker = Marker::IMPORTED_FROM.path(dir);
     let source = ImportSource::parse(&content).ok_or_else(|| {
-        let remedy = "make sure that etcd has not run since the import, and delete that file";
+        let remedy = "if etcd has not run since the import, delete that file; otherwise keep all \
+                      earlier imports aside, and import all members again";
         Fatal::new(format!("{} is damaged", marker.display()), remedy)
     })?;
 

@@ -145,7 +145,13 @@ async fn a_restore_of_another_user_gets_the_advice_to_change_its_owner() {
 async fn a_member_that_cannot_use_its_files_is_not_sent_to_an_empty_directory() {
     let site = Site::new();
     site.serve(0, &[]).await.terminate().await;
-    for (mode, name) in [("0", "raft/CURRENT"), ("500", "raft"), ("500", "")] {
+    for (mode, name) in [
+        ("0", "raft/CURRENT"),
+        ("0", "watermark"),
+        ("0", "member-id"),
+        ("500", "raft"),
+        ("500", ""),
+    ] {
         site.tool("rm", "-rf m0.etcd/member/metastore/snap").expect("leave something to create");
         site.tool("chmod", &format!("{mode} m0.etcd/member/metastore/{name}")).expect("close it");
         let started = start_unprivileged(&site, site.place.etcd(&site.flags(0)));

@@ -17,7 +17,7 @@ use raft::eraftpb::HardState;
 use sha2::{Digest as _, Sha256};
 
 use super::{Recovered, trail::LogEndMark};
-use crate::{error::Fatal, proto::LogPosition, version};
+use crate::{error::Fatal, proto::LogPosition, storage::directory, version};
 
 /// Format version of the file, its first number. Every format ends in the SHA-256 of everything
 /// before it, so a newer format can be distinguished from damage.
@@ -99,7 +99,7 @@ impl Watermark {
         self.last = (last.term, last.index);
         let bytes = encode([self.term, self.vote, last.term, last.index]);
         self.replace(&bytes)
-            .map_err(|e| Fatal::storage(format!("write {}", self.path.display()), e))
+            .map_err(|cause| directory::fatal("write", &self.path, &cause.to_string()))
     }
 
     fn replace(&self, bytes: &[u8]) -> std::io::Result<()> {
@@ -151,7 +151,7 @@ fn read(path: &Path) -> Result<Option<[u64; NUMBERS]>, Fatal> {
     let bytes = match fs::read(path) {
         Ok(bytes) => bytes,
         Err(e) if e.kind() == ErrorKind::NotFound => return Ok(None),
-        Err(e) => return Err(Fatal::storage(format!("read {}", path.display()), e)),
+        Err(e) => return Err(directory::fatal("read", path, &e.to_string())),
     };
     let damaged = || Fatal::corrupt(format!("the watermark {} is damaged", path.display()));
     let (content, digest) = bytes.split_last_chunk::<DIGEST_BYTES>().ok_or_else(damaged)?;
