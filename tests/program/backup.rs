@@ -200,14 +200,7 @@ async fn an_encrypted_archive_needs_the_identity() {
     node.start().await;
     until_status(&cluster, "a refusal", |it| it["problems"].to_string().contains("encrypted"))
         .await;
-    for object in store.objects("") {
-        let content = fs::read(&object).expect("its content");
-        let content = String::from_utf8_lossy(&content);
-        assert!(
-            content.contains("age-encryption.org") && !content.contains("secret-"),
-            "{object:?}"
-        );
-    }
+    assert_refuses_plain_text(&store, cluster.node(1)).await;
     assert!(store.run(refusal, &["export"]).contains("--identity"));
     let file = store.0.path().join("key").display().to_string();
     fs::write(&file, stranger.to_string().expose_secret()).expect("a file");
@@ -219,6 +212,58 @@ async fn an_encrypted_archive_needs_the_identity() {
     let secret = identity.to_string();
     let mistaken = ["--backup-url", &store.url(), "--backup-recipient", secret.expose_secret()];
     assert!(!refusal(&mistaken).to_uppercase().contains("AGE-SECRET"));
+}
+
+/// Waits until a member without a recipient refuses to upload, and checks that the store has no plain text.
+async fn assert_refuses_plain_text(store: &Store, node: &Node) {
+    node.wait_log("this member has no --backup-recipient").await;
+    for object in store.objects("") {
+        let content = fs::read(&object).expect("its content");
+        let content = String::from_utf8_lossy(&content);
+        let is_encrypted = content.contains("age-encryption.org") && !content.contains("secret-");
+        assert!(is_encrypted, "{object:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_span_is_encrypted_before_it_has_a_base() {
+    let store = Store::new();
+    let recipient = age::pq::Identity::generate().to_public().to_string();
+    let mut cluster = store.cluster(1, &[("--backup-recipient", &recipient)]).await;
+    cluster.http(1).put("secret-key", "secret-value").await;
+    store.until_revision(2).await;
+    let node = cluster.node_mut(1);
+    node.kill();
+    for base in store.objects("/bases/") {
+        fs::remove_file(base).expect("a deletion");
+    }
+    node.unset("--backup-recipient");
+    node.start().await;
+    assert_refuses_plain_text(&store, node).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_that_is_restored_from_an_encrypted_archive_needs_a_recipient() {
+    let store = Store::new();
+    let identity = age::pq::Identity::generate();
+    let recipient = identity.to_public().to_string();
+    let mut original = store.cluster(1, &[("--backup-recipient", &recipient)]).await;
+    original.http(1).put("secret-key", "secret-value").await;
+    store.until_revision(2).await;
+    original.node_mut(1).kill();
+    let file = store.0.path().join("key").display().to_string();
+    fs::write(&file, identity.to_string().expose_secret()).expect("a file");
+
+    let mut restored = store.restore(1, &["--identity", &file]).await;
+    restored.kill();
+    restored.set("--backup-url", store.url());
+    restored.start().await;
+    assert_refuses_plain_text(&store, &restored).await;
+
+    restored.kill();
+    restored.set("--backup-recipient", &recipient);
+    restored.start().await;
+    eventually("a second span", async || (store.spans().len() == 2).then_some(())).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

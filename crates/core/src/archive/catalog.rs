@@ -37,6 +37,8 @@ pub struct Span {
     pub(super) tail: Option<(u64, SegmentHeader)>,
     /// Identifies the recipients of the newest base.
     pub(super) recipients_id: Bytes,
+    /// Whether the newest base or the last intact segment is encrypted. A new span has no base yet.
+    pub(super) is_encrypted: bool,
     /// Sizes of the listed segments, by first index.
     pub(super) segments: BTreeMap<u64, u64>,
     /// Descriptions of the damaged objects that were met.
@@ -186,16 +188,21 @@ impl<S: Store> Archive<S> {
     /// # Errors
     /// When the store fails.
     pub async fn spans(&self) -> Worked<Vec<Span>> {
-        let mut clusters = self.store.folders("").await?;
-        clusters.retain(|name| names::cluster_id(name).is_some());
-        clusters.sort_unstable();
         let mut spans = Vec::new();
-        for cluster in clusters {
+        for cluster in self.clusters().await? {
             for id in self.span_ids(&cluster).await? {
                 spans.push(self.span(&cluster, &id, true).await?);
             }
         }
         Ok(spans)
+    }
+
+    /// Returns the folders of all clusters, ascending.
+    pub(super) async fn clusters(&self) -> Worked<Vec<String>> {
+        let mut clusters = self.store.folders("").await?;
+        clusters.retain(|name| names::cluster_id(name).is_some());
+        clusters.sort_unstable();
+        Ok(clusters)
     }
 
     /// Returns the IDs of a cluster's spans, ascending.
@@ -225,14 +232,17 @@ impl<S: Store> Archive<S> {
                 break;
             }
         }
+        span.is_encrypted = !span.recipients_id.is_empty();
         let from = span.bases.last().filter(|_| !whole).map_or(0, |base| base.segment);
         span.segments = self.indexes(&mut span, LOG, from).await?;
         let last: Vec<u64> =
             span.segments.keys().rev().take(MAX_DAMAGED_SEGMENTS).copied().collect();
         for first in last {
-            let kind = self.header(&mut span, LOG, first).await?.and_then(|header| header.kind);
-            if let Some(Kind::Segment(header)) = kind {
+            if let Some(ObjectHeader { kind: Some(Kind::Segment(header)), recipients_id, .. }) =
+                self.header(&mut span, LOG, first).await?
+            {
                 span.tail = Some((first, header));
+                span.is_encrypted |= !recipients_id.is_empty();
                 break;
             }
         }

@@ -140,11 +140,14 @@ impl<S: Store, L: Leader> Archiver<S, L> {
         }
         let cluster = names::cluster_folder(self.leader.cluster_id(), first_time_ms);
         let ids = self.archive.span_ids(&cluster).await?;
+        if ids.is_empty() && self.archive.store.recipients_id().is_empty() {
+            self.check_no_cluster_is_encrypted().await?;
+        }
         let mut without_base = None;
         for id in ids.iter().rev().take(MAX_TRIED_SPANS) {
             let span = self.archive.span(&cluster, id, false).await?;
             // One member with a forgotten option must not give the data away.
-            if !span.recipients_id.is_empty() && self.archive.store.recipients_id().is_empty() {
+            if span.is_encrypted && self.archive.store.recipients_id().is_empty() {
                 return Err(NO_RECIPIENT.into());
             }
             let Some((first, header)) = span.tail.clone() else { continue };
@@ -164,6 +167,19 @@ impl<S: Store, L: Leader> Archiver<S, L> {
             Some(tail) => Ok(tail),
             None => self.begin_span(&cluster, !ids.is_empty()).await,
         }
+    }
+
+    /// Refuses a back-up in plain text beside an encrypted one. A restored cluster has a folder of its
+    /// own but the same data, and nothing in those tells from which back-up they came.
+    async fn check_no_cluster_is_encrypted(&self) -> Worked<()> {
+        for cluster in self.archive.clusters().await? {
+            for id in self.archive.span_ids(&cluster).await?.iter().rev().take(MAX_TRIED_SPANS) {
+                if self.archive.span(&cluster, id, false).await?.is_encrypted {
+                    return Err(NO_RECIPIENT.into());
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Returns whether this cluster's log has the last entry of a segment.
