@@ -259,7 +259,9 @@ async fn a_removed_member_that_stays_up_is_not_serving_and_says_why() {
     assert_eq!(answer.expect("an answer").get_ref().status(), ServingStatus::NotServing);
     let refusal = site.call(1, "kv/put", json!({"key": "a2V5"})).await.to_string();
     assert!(refusal.contains("was removed"), "{refusal}");
-    let read = metastore(&["get", "key", "--timeout=2s", "--endpoints", &site.client_url(1)]);
-    let advice = String::from_utf8_lossy(&read.stderr);
-    assert!(advice.contains("was removed") && !advice.contains("wait for it"), "{advice}");
+    for line in ["get key", "snapshot save backup.db --user root:secret"] {
+        let line = format!("{line} --endpoints {}", site.client_url(1));
+        let advice = site.tool(env!("CARGO_BIN_EXE_metastore"), &line).expect_err("a refusal");
+        assert!(advice.contains("was removed") && !advice.contains("wait for it"), "{advice}");
+    }
 }

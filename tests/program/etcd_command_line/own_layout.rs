@@ -148,6 +148,7 @@ async fn a_member_that_cannot_use_its_files_is_not_sent_to_an_empty_directory() 
     for (mode, name) in [
         ("0", "raft/CURRENT"),
         ("0", "watermark"),
+        ("0", "watermark-log"),
         ("0", "member-id"),
         ("500", "raft"),
         ("500", ""),

@@ -16,7 +16,11 @@ use std::{
 use sha2::{Digest as _, Sha256};
 
 use super::Recovered;
-use crate::{error::Fatal, proto::LogPosition, storage::directory::sync_directory};
+use crate::{
+    error::Fatal,
+    proto::LogPosition,
+    storage::directory::{fatal, sync_directory},
+};
 
 /// Distance between the two slots in bytes: at least a sector of any disk.
 const PLACE_BYTES: usize = 4096;
@@ -57,7 +61,7 @@ impl LogEndMark {
         let next = path.with_extension("next");
         let created =
             create(&next, &bytes).and_then(|file| fs::rename(&next, &path).map(|()| file));
-        let file = created.map_err(|e| Fatal::storage(format!("write {}", path.display()), e))?;
+        let file = created.map_err(|e| fatal("write", &path, &e.to_string()))?;
         sync_directory(path.parent().unwrap_or_else(|| Path::new(".")))?;
         Ok(Self { path, file, number: 1, last: (term, index) })
     }
@@ -82,12 +86,12 @@ impl LogEndMark {
         self.last = last;
         let place = self.number % 2 * PLACE_BYTES as u64;
         let written = self.file.write_all_at(&encode([self.number, last.0, last.1]), place);
-        written.map_err(|e| Fatal::storage(format!("write {}", self.path.display()), e))
+        written.map_err(|e| fatal("write", &self.path, &e.to_string()))
     }
 
     fn sync(&self) -> Result<(), Fatal> {
         let synced = self.file.sync_all();
-        synced.map_err(|e| Fatal::storage(format!("sync {}", self.path.display()), e))
+        synced.map_err(|e| fatal("sync", &self.path, &e.to_string()))
     }
 }
 
@@ -123,7 +127,7 @@ fn newest(path: &Path, recovered: &Recovered) -> Result<Option<Position>, Fatal>
     let bytes = match fs::read(path) {
         Ok(bytes) => bytes,
         Err(e) if e.kind() == ErrorKind::NotFound => return Ok(None),
-        Err(e) => return Err(Fatal::storage(format!("read {}", path.display()), e)),
+        Err(e) => return Err(fatal("read", path, &e.to_string())),
     };
     let places = [0, PLACE_BYTES].map(|at| bytes.get(at..at + NOTE_BYTES));
     let notes = places.into_iter().flatten().filter_map(decode);
