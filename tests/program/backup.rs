@@ -198,8 +198,6 @@ async fn an_encrypted_archive_needs_the_identity() {
     node.kill();
     node.unset("--backup-recipient");
     node.start().await;
-    until_status(&cluster, "a refusal", |it| it["problems"].to_string().contains("encrypted"))
-        .await;
     assert_refuses_plain_text(&store, cluster.node(1)).await;
     assert!(store.run(refusal, &["export"]).contains("--identity"));
     let file = store.0.path().join("key").display().to_string();
@@ -216,7 +214,11 @@ async fn an_encrypted_archive_needs_the_identity() {
 
 /// Waits until a member without a recipient refuses to upload, and checks that the store has no plain text.
 async fn assert_refuses_plain_text(store: &Store, node: &Node) {
-    node.wait_log("this member has no --backup-recipient").await;
+    eventually("a refusal", async || {
+        let problems = node.http().try_status().await?["backup"]["problems"].to_string();
+        problems.contains("this member has no --backup-recipient").then_some(())
+    })
+    .await;
     for object in store.objects("") {
         let content = fs::read(&object).expect("its content");
         let content = String::from_utf8_lossy(&content);
@@ -260,10 +262,20 @@ async fn a_cluster_that_is_restored_from_an_encrypted_archive_needs_a_recipient(
     restored.start().await;
     assert_refuses_plain_text(&store, &restored).await;
 
+    let original_objects = store.objects("");
     restored.kill();
     restored.set("--backup-recipient", &recipient);
     restored.start().await;
     eventually("a second span", async || (store.spans().len() == 2).then_some(())).await;
+
+    // A failed first upload leaves folders without objects.
+    restored.kill();
+    for object in store.objects("").iter().filter(|it| !original_objects.contains(it)) {
+        fs::remove_file(object).expect("a deletion");
+    }
+    restored.unset("--backup-recipient");
+    restored.start().await;
+    assert_refuses_plain_text(&store, &restored).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

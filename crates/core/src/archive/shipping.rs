@@ -10,7 +10,7 @@ use super::{
     object,
 };
 use crate::{
-    error::{Fatal, Worked},
+    error::{Fatal, Trouble, Worked},
     machine::command,
     proto::{ArchivePosition, SegmentHeader, command::Op, object_header::Kind},
 };
@@ -24,7 +24,7 @@ const MAX_IDLE_ENTRIES: usize = 1_000;
 const MAX_TRIED_SPANS: usize = 8;
 
 const NO_RECIPIENT: &str = "the back-up is encrypted, but this member has no --backup-recipient; \
-    give it one, or name another prefix";
+    give it one, or, only if plain text is wanted, name another prefix";
 
 impl<S: Store, L: Leader> Archiver<S, L> {
     /// Uploads the applied entries at each interval. Returns only if this member must stop.
@@ -140,17 +140,17 @@ impl<S: Store, L: Leader> Archiver<S, L> {
         }
         let cluster = names::cluster_folder(self.leader.cluster_id(), first_time_ms);
         let ids = self.archive.span_ids(&cluster).await?;
-        if ids.is_empty() && self.archive.store.recipients_id().is_empty() {
-            self.check_no_cluster_is_encrypted().await?;
-        }
+        let is_plain = self.archive.store.recipients_id().is_empty();
+        let mut has_begun = false;
         let mut without_base = None;
         for id in ids.iter().rev().take(MAX_TRIED_SPANS) {
             let span = self.archive.span(&cluster, id, false).await?;
             // One member with a forgotten option must not give the data away.
-            if span.is_encrypted && self.archive.store.recipients_id().is_empty() {
+            if span.is_encrypted && is_plain {
                 return Err(NO_RECIPIENT.into());
             }
             let Some((first, header)) = span.tail.clone() else { continue };
+            has_begun = true;
             let mut tail = Tail { span: span.folder(), first, header };
             // A damaged segment behind it could be neither replaced nor replayed.
             let is_last = span.segments.keys().next_back() == Some(&first);
@@ -163,23 +163,27 @@ impl<S: Store, L: Leader> Archiver<S, L> {
                 without_base.get_or_insert(tail);
             }
         }
+        // Only a segment counts as a beginning, because a failed upload can leave an empty folder.
+        if is_plain && !has_begun && self.is_any_cluster_encrypted().await.map_err(unchecked)? {
+            return Err(NO_RECIPIENT.into());
+        }
         match without_base {
             Some(tail) => Ok(tail),
             None => self.begin_span(&cluster, !ids.is_empty()).await,
         }
     }
 
-    /// Refuses a back-up in plain text beside an encrypted one. A restored cluster has a folder of its
-    /// own but the same data, and nothing in those tells from which back-up they came.
-    async fn check_no_cluster_is_encrypted(&self) -> Worked<()> {
+    /// Returns whether the prefix has an encrypted back-up. A restored cluster has a folder of its own
+    /// but the same data, and nothing in those tells from which back-up they came.
+    async fn is_any_cluster_encrypted(&self) -> Worked<bool> {
         for cluster in self.archive.clusters().await? {
             for id in self.archive.span_ids(&cluster).await?.iter().rev().take(MAX_TRIED_SPANS) {
                 if self.archive.span(&cluster, id, false).await?.is_encrypted {
-                    return Err(NO_RECIPIENT.into());
+                    return Ok(true);
                 }
             }
         }
-        Ok(())
+        Ok(false)
     }
 
     /// Returns whether this cluster's log has the last entry of a segment.
@@ -209,6 +213,17 @@ impl<S: Store, L: Leader> Archiver<S, L> {
         let tail = self.create_segment(Tail { span, first: index, header }, &entries).await?;
         self.leader.note(Notice::NewSpan { span: tail.span.clone(), follows_gap });
         Ok(tail)
+    }
+}
+
+/// Adds to a failure why the leader has read beyond its cluster's folder.
+fn unchecked(trouble: Trouble) -> Trouble {
+    match trouble {
+        Trouble::Passing(why) => Trouble::Passing(format!(
+            "cannot check that the prefix has no encrypted back-up: {why}; if other people's files \
+             are in the way, name a prefix without any"
+        )),
+        fatal @ Trouble::Fatal(_) => fatal,
     }
 }
 
