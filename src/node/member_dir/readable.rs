@@ -40,7 +40,10 @@ pub(super) fn check_readable(dir: &Path) -> Result<(), Fatal> {
 /// Refuses a directory that cannot be entered. It need not exist, and need not be listable.
 pub(super) fn check_enterable(dir: &Path) -> Result<(), Fatal> {
     match fs::metadata(dir.join(".")) {
-        Err(cause) if dir.is_dir() => Err(hidden(dir, &cause)),
+        // Other errors prove nothing: a member that shares the directory may have just created it.
+        Err(cause) if cause.kind() == io::ErrorKind::PermissionDenied && dir.is_dir() => {
+            Err(hidden(dir, &cause))
+        }
         _ => Ok(()),
     }
 }
