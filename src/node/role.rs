@@ -34,6 +34,8 @@ pub struct Leadership {
     pub learner: bool,
     /// Whether the node is stopping, or about to.
     pub stopping: bool,
+    /// Whether this member was removed from its cluster, and stays up without serving.
+    pub removed: bool,
 }
 
 /// Tells whether a member reaches a leader. Knowing one is not enough: a learner keeps it for ever, and a
@@ -101,11 +103,13 @@ impl Handle {
                     leader_id: role.leader_id,
                     learner,
                     stopping: self.shared.closing.has_begun(),
+                    removed: false,
                 }
             }
             phase => Leadership {
                 member_id,
                 stopping: matches!(phase, Phase::Stopping) || self.shared.closing.has_begun(),
+                removed: matches!(phase, Phase::Removed),
                 ..Leadership::default()
             },
         }
@@ -133,11 +137,6 @@ impl Handle {
             }
             _ => is_outsider,
         }
-    }
-
-    /// Returns whether this member was removed from its cluster, and stays up without serving.
-    pub(crate) fn is_removed(&self) -> bool {
-        matches!(*self.shared.phase.borrow(), Phase::Removed)
     }
 
     /// Returns whether this member runs, but takes no part in its cluster because it doubts its data.

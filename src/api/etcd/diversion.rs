@@ -51,7 +51,8 @@ pub(super) enum Obstacle {
 
 impl Obstacle {
     fn of(etcd: &Etcd) -> Option<Self> {
-        if etcd.handle().is_removed() {
+        let leadership = etcd.handle().leadership();
+        if leadership.removed {
             return Some(Self::Removed);
         }
         if etcd.handle().is_joining() {
@@ -60,7 +61,6 @@ impl Obstacle {
         if etcd.shared.replay.has_ended() {
             return None;
         }
-        let leadership = etcd.handle().leadership();
         let is_follower = ![0, leadership.member_id].contains(&leadership.leader_id);
         is_follower.then_some(Self::CatchingUp)
     }

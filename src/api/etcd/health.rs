@@ -31,12 +31,13 @@ const SERVICES: [&str; 8] = [
 
 impl Etcd {
     fn health(&self, service: &str) -> ServingStatus {
-        let is_led = self.is_started_as_etcd() || self.handle().leadership().leader_id != 0;
         let handle = self.handle();
+        let leadership = handle.leadership();
+        let is_led = self.is_started_as_etcd() || leadership.leader_id != 0;
         let is_out = handle.is_marked_corrupt()
             || handle.is_joining()
             || handle.is_in_doubt()
-            || handle.is_removed();
+            || leadership.removed;
         if !SERVICES.contains(&service) {
             ServingStatus::ServiceUnknown
         } else if is_led && !is_out {

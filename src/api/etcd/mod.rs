@@ -270,12 +270,7 @@ impl Etcd {
 
     /// Returns the error for a call that requires a leader when there is none.
     fn no_leader(&self) -> Status {
-        // Clients treat "no leader" as final. On any other error they go to another member.
-        if self.handle().is_removed() {
-            return diversion::Obstacle::Removed.status();
-        }
-        let is_stopping = self.handle().leadership().stopping;
-        if is_stopping { Error::Stopped.into() } else { Error::NoLeader.into() }
+        status::no_leader(self.handle().leadership())
     }
 
     /// Refuses a call at a learner. etcd's error for that ends watches for good, so a member that is

@@ -2,11 +2,9 @@
 
 use tonic::{Code, Status};
 
+use super::diversion::Obstacle;
 use crate::{
-    api::auth::Unidentified,
-    error::Rejected,
-    machine::MAX_RESPONSE_BYTES,
-    node::{Leadership, REMOVED},
+    api::auth::Unidentified, error::Rejected, machine::MAX_RESPONSE_BYTES, node::Leadership,
     proto::Refused,
 };
 
@@ -249,13 +247,25 @@ pub(super) fn not_ready(why: &str) -> Status {
     Status::unavailable(format!("etcdserver: this member is not ready: {why}"))
 }
 
+/// Returns the status for a call that had no effect for lack of a leader. Clients treat "no leader" as
+/// final, so a member that will never have one again gives an error that sends them to another.
+pub(super) fn no_leader(leadership: Leadership) -> Status {
+    if leadership.removed {
+        // Clients cannot tell from "server stopped" that a write has had no effect.
+        Obstacle::Removed.status()
+    } else if leadership.stopping {
+        Error::Stopped.into()
+    } else {
+        Error::NoLeader.into()
+    }
+}
+
 /// Returns the status for a rejected request, given the role of this node.
 pub fn rejected(rejected: Rejected, leadership: Leadership) -> Status {
     match rejected {
-        // Clients cannot tell from "server stopped" that a write has had no effect.
-        Rejected::NotApplied(why) if why == REMOVED => not_ready(&why),
-        Rejected::NotApplied(_) if leadership.stopping => Error::Stopped.into(),
-        Rejected::NotApplied(_) if leadership.leader_id == 0 => Error::NoLeader.into(),
+        Rejected::NotApplied(_) if leadership.stopping || leadership.leader_id == 0 => {
+            no_leader(leadership)
+        }
         Rejected::NotApplied(_) => Error::LeaderChanged.into(),
         Rejected::Unknown(_) if leadership.leader_id == 0 => Error::TimeoutLeaderFailed.into(),
         Rejected::Unknown(_) => Error::Timeout.into(),
@@ -353,9 +363,11 @@ mod tests {
         leader_id: 2,
         learner: false,
         stopping: false,
+        removed: false,
     };
     const LEADERLESS: Leadership = Leadership { leader_id: 0, ..LED };
     const STOPPING: Leadership = Leadership { stopping: true, ..LEADERLESS };
+    const REMOVED: Leadership = Leadership { removed: true, ..STOPPING };
 
     fn told(status: &Status) -> (Code, &str) {
         (status.code(), status.message())
@@ -377,6 +389,11 @@ mod tests {
             (not_applied(), LEADERLESS, "etcdserver: no leader"),
             (not_applied(), LED, "etcdserver: leader changed"),
             (not_applied(), STOPPING, "etcdserver: server stopped"),
+            (
+                not_applied(),
+                REMOVED,
+                "etcdserver: this member is not ready: it was removed from its cluster",
+            ),
             (unknown(), LED, "etcdserver: request timed out"),
             (
                 unknown(),
