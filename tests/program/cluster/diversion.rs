@@ -10,7 +10,7 @@ use tonic::{Code, Request, Status, transport::Channel};
 
 use super::{
     durability::write_past,
-    process::{Cluster, Endpoint, eventually, metastore},
+    process::{Cluster, eventually, metastore},
 };
 use crate::disk_full::incompressible;
 
@@ -93,22 +93,12 @@ async fn a_removed_member_that_stays_up_diverts_calls() {
     let put = metastore(&["put", "key", "value", &endpoints]);
     assert!(put.status.success(), "{put:?}");
 
-    enable_users(remaining).await;
-    let put = metastore(&["put", "key", "value", "--user=root:x", &endpoints]);
+    remaining.enable_users().await;
+    let put = metastore(&["put", "key", "value", "--user=root:secret", &endpoints]);
     assert!(put.status.success(), "{put:?}");
 }
 
 /// Switches authentication on, with the user `root` and the password `x`.
-async fn enable_users(member: &Endpoint) {
-    for (call, body) in [
-        ("user/add", r#"{"name":"root","password":"x"}"#),
-        ("user/grant", r#"{"user":"root","role":"root"}"#),
-        ("enable", "{}"),
-    ] {
-        member.expect(200, Method::POST, &format!("/v3/auth/{call}"), body).await;
-    }
-}
-
 /// Returns a cluster whose member 3 is copying a snapshot from member 1.
 async fn with_copying_member() -> Cluster {
     let options = [("--snapshot-count", "50"), ("--snapshot-send-rate", "1MiB")];
@@ -143,7 +133,7 @@ async fn a_member_that_copies_gives_no_back_up_and_renews_no_lease_without_a_use
     let mut maintenance = MaintenanceClient::new(channel(&cluster, 3));
     assert_unavailable(maintenance.snapshot(SnapshotRequest {}).await, "behind its leader");
 
-    enable_users(leader).await;
+    leader.enable_users().await;
     let refusal =
         copying.request(Method::POST, "/-/leases/8/keepalive", "").await.expect("an answer");
     assert_eq!(refusal.status, 503);

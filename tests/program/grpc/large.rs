@@ -154,13 +154,7 @@ async fn a_slow_client_gets_the_keys_of_one_moment_while_it_has_the_right() {
     drop(leaving);
     eventually("one call is left", async || (server.in_flight().await == 1.0).then_some(())).await;
 
-    for (path, body) in [
-        ("/v3/auth/user/add", r#"{"name":"root","password":"secret"}"#),
-        ("/v3/auth/user/grant", r#"{"user":"root","role":"root"}"#),
-        ("/v3/auth/enable", "{}"),
-    ] {
-        server.node.http().expect(200, Method::POST, path, body).await;
-    }
+    server.node.http().enable_users().await;
     let (code, bytes) = finish(losing_its_right).await;
     assert_eq!(code, Code::InvalidArgument, "the call has no user");
     assert!(bytes.len() < usize::from(KEYS) * VALUE_BYTES);

@@ -12,7 +12,7 @@ use tonic::transport::Channel;
 use super::{
     Server,
     gateway::{told, web_socket},
-    process::{Cluster, DEADLINE, eventually, free_port, report},
+    process::{Cluster, DEADLINE, Endpoint, eventually, free_port, report},
     wire::Connection,
     wire::Port,
 };
@@ -23,9 +23,7 @@ pub(super) const ROOT: &str = r#"{"name":"root","password":"secret"}"#;
 pub(super) const LOGIN: (&str, &str) = ("Authorization", "Basic cm9vdDpzZWNyZXQ=");
 
 pub(super) async fn enable_users(port: Port) {
-    port.post("/v3/auth/user/add", ROOT).await.is(200);
-    port.post("/v3/auth/user/grant", r#"{"user":"root","role":"root"}"#).await.is(200);
-    port.post("/v3/auth/enable", "{}").await.is(200);
+    Endpoint::new(1, port.0).enable_users().await;
 }
 
 #[tokio::test]

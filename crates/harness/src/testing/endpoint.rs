@@ -82,6 +82,17 @@ impl Endpoint {
         reply
     }
 
+    /// Adds the administrator `root:secret`, and turns authentication on.
+    pub async fn enable_users(&self) {
+        for (call, body) in [
+            ("user/add", r#"{"name":"root","password":"secret"}"#),
+            ("user/grant", r#"{"user":"root","role":"root"}"#),
+            ("enable", "{}"),
+        ] {
+            self.expect(200, Method::POST, &format!("/v3/auth/{call}"), body).await;
+        }
+    }
+
     /// Writes a key. Returns once the write is acknowledged.
     pub async fn put(&self, key: &str, value: &str) {
         self.expect(204, Method::PUT, &format!("/{key}"), value).await;
