@@ -243,19 +243,19 @@ impl EtcdDir {
             );
             return Err(Fatal::new(what, remedy_without_log(&self.database)));
         }
+        let alarms = self.alarms(&reader)?;
         let unapplied = self.wal.writes_after(contents.applied_index);
         if unapplied > 0 {
             // The remedy has etcd apply this log.
             self.check_log_is_own(&reader)?;
             let root = self.root.display();
             let what = format!("{unapplied} writes in {root} may be only in etcd's log (WAL)");
-            let disarm = if contents.alarms > 0 { DISARM_FIRST } else { "" };
+            let disarm = if alarms.is_empty() { "" } else { DISARM_FIRST };
             let remedy =
                 format!("{CHECK_WAL_DIR} {STOP_CLEANLY}{disarm}; if that fails, {SEE_MANUAL}");
             return Err(Fatal::new(what, remedy));
         }
         let members = self.members(&reader)?;
-        let alarms = self.alarms(&reader)?;
         let id = self.wal.owner.member_id;
         let obsolete =
             if self.is_unused() { ObsoleteRecords::Count } else { ObsoleteRecords::Ignore };
