@@ -492,8 +492,8 @@ impl MemberDir {
         self.discard_earlier_conversion()?;
         self.check_unmixed(true)?;
         self.check_founding()?;
-        if self.converting().is_dir() {
-            // This refuses other people's files, which the deletion would take along.
+        if self.converting().exists() {
+            // This refuses other people's files, in that directory or in its place.
             leftovers(&self.converting())?;
         }
         Step::Delete(self.converting()).run()?;

@@ -86,7 +86,12 @@ impl EtcdArgs {
             slog::info!(log.logger, "loaded server configuration, other configuration command line \
                 flags and environment variables will be ignored if provided"; "path" => path);
         }
-        let config = config(&mut given);
+        let config = config(&mut given).map_err(|fatal| (WRONG_FLAGS, fatal));
+        let config = config.and_then(|(mut config, password_file)| {
+            // This uses the disk and the network, so its errors need not lie in the flags.
+            members::identify(&mut given, &mut config).map_err(|fatal| (FAILED, fatal))?;
+            Ok((config, password_file))
+        });
         // Also before an error, whose reason may be a misspelt variable.
         for warning in &given.warnings {
             slog::warn!(log.logger, "{}", warning);
@@ -95,18 +100,16 @@ impl EtcdArgs {
             Ok(Ok(())) => Ok(()),
             Ok(Err(fatal)) if fatal.is_restart() => Err(fatal),
             Ok(Err(fatal)) => log.fail(FAILED, &fatal.to_string()),
-            Err(fatal) => log.fail(WRONG_FLAGS, &fatal.to_string()),
+            Err((message, fatal)) => log.fail(message, &fatal.to_string()),
         }
     }
 }
 
-/// Returns the configuration, and the file with a new password for root.
+/// Returns the configuration without the identity of the member, and the file with a new password for root.
 fn config(given: &mut Given) -> Result<(Config, Option<PathBuf>), Fatal> {
     let args = options::parse_unchanged(given)?;
     let password_file = args.users.reset_root_password_file.clone();
-    let mut config = options::config(given, args)?;
-    members::identify(given, &mut config)?;
-    Ok((config, password_file))
+    Ok((options::config(given, args)?, password_file))
 }
 
 /// Returns the version in the form that scripts take apart: the third word of the first line.

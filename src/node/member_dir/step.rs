@@ -64,15 +64,7 @@ impl Step {
             Self::DeleteIfEmpty(dir) if fs::remove_dir(dir).is_err() => return Ok(()),
             Self::DeleteIfEmpty(dir) => ("delete", dir, Ok(())),
         };
-        outcome.map_err(|cause| {
-            let failure = fatal(action, path, &cause.to_string());
-            match (self, cause.kind()) {
-                (Self::CopyLink(..), ErrorKind::AlreadyExists) => {
-                    Fatal::new(failure.what, "rename that file, and start again")
-                }
-                _ => failure,
-            }
-        })?;
+        outcome.map_err(|cause| fatal(action, path, &cause.to_string()))?;
         sync_directory(parent(path))
     }
 }

@@ -203,6 +203,11 @@ fn an_uncommitted_conversion_of_either_layout_begins_again() {
     };
     assert!(dir.convert(fill_disk).is_err() && !dir.converting().exists());
 
+    fs::write(dir.converting(), "notes").unwrap();
+    let refusal = dir.convert(make).unwrap_err();
+    assert!(refusal.to_string().contains("move the file away"), "{refusal}");
+    fs::remove_file(dir.converting()).expect("the file is still there");
+
     dir.convert(make).unwrap();
     assert_eq!(Vec::from_iter(tree(&dir.data()).into_keys()), [IMPORTED, "whole"]);
     assert!(tree(&dir.root).keys().all(|path| path.starts_with(MEMBER)));

@@ -21,6 +21,7 @@ use crate::{
     error::Fatal,
     raftlog::{self, FOUNDING_POSITION},
     storage::{
+        directory,
         own_files::{IMPORTED_FROM, LISTED_URL, LOG_END_MARK, MEMBER_ID, RAFT, SNAP, WATERMARK},
         rocks::{create_directory, sync_directory},
     },
@@ -153,7 +154,8 @@ fn take_over(dir: &Path) -> Result<File, Fatal> {
 /// Returns all files of a killed attempt but its marker. Fails if a foreign one is among them.
 pub(in crate::node) fn leftovers(dir: &Path) -> Result<Vec<PathBuf>, Fatal> {
     let listed = fs::read_dir(dir).and_then(|entries| entries.map(|it| Ok(it?.path())).collect());
-    let mut files: Vec<PathBuf> = listed.map_err(|cause| unusable(dir, cause))?;
+    let mut files: Vec<PathBuf> =
+        listed.map_err(|cause| directory::fatal("list", dir, &cause.to_string()))?;
     files.retain(|file| !file.ends_with(UNFINISHED));
     // Only a running member makes snapshots.
     let in_snap = fs::read_dir(dir.join(SNAP)).into_iter().flatten().flatten().map(|it| it.path());
