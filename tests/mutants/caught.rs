@@ -269,6 +269,8 @@ impl Check {
             | Mutant::CopyBeforeUsers => Self::Standby,
             Mutant::SkipEntry
             | Mutant::ContinueForeignSpan
+            | Mutant::ContinueInPlainText
+            | Mutant::BeginInPlainText
             | Mutant::DeleteNeededBase
             | Mutant::DeleteSharedChunk => Self::Archive,
             Mutant::AcceptWrongIncarnation => Self::Directory,

@@ -348,6 +348,10 @@ mutants! {
     SkipEntry,
     /// A leader continues a span whose last entry is not in its log.
     ContinueForeignSpan,
+    /// A leader without a recipient continues an encrypted span.
+    ContinueInPlainText,
+    /// A restored cluster without a recipient begins a span beside an encrypted back-up.
+    BeginInPlainText,
     /// Pruning deletes a base that the oldest kept moments need.
     DeleteNeededBase,
     /// Pruning deletes a chunk of an old base that a kept base reuses.

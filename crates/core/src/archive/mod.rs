@@ -123,6 +123,9 @@ pub struct Archiver<S, L> {
     based_span: RefCell<String>,
     /// Span whose lost objects were reported, until it has a new base.
     reported_loss: RefCell<String>,
+    /// Whether this leader has found an encrypted back-up although it has no recipient. It then asks the
+    /// store no more: what it would upload stays as secret when those objects are gone.
+    lacks_recipient: Cell<bool>,
 }
 
 impl<S: Store, L: Leader> Archiver<S, L> {
@@ -137,6 +140,7 @@ impl<S: Store, L: Leader> Archiver<S, L> {
             shipped_bytes: Cell::new(0),
             based_span: RefCell::default(),
             reported_loss: RefCell::default(),
+            lacks_recipient: Cell::new(false),
         }
     }
 

@@ -132,6 +132,9 @@ impl<S: Store, L: Leader> Archiver<S, L> {
 
     /// Returns the end of the span that this cluster's log continues. Begins a span if there is none.
     async fn find_tail(&self) -> Worked<Tail> {
+        if self.lacks_recipient.get() {
+            return Err(NO_RECIPIENT.into());
+        }
         // Also makes a new leader apply the entries of former ones.
         self.leader.barrier().await?;
         let first_time_ms = self.leader.applied()?.first_time_ms;
@@ -146,8 +149,8 @@ impl<S: Store, L: Leader> Archiver<S, L> {
         for id in ids.iter().rev().take(MAX_TRIED_SPANS) {
             let span = self.archive.span(&cluster, id, false).await?;
             // One member with a forgotten option must not give the data away.
-            if span.is_encrypted && is_plain {
-                return Err(NO_RECIPIENT.into());
+            if span.is_encrypted && mutant!(ContinueInPlainText, is_plain, false) {
+                return Err(self.refuse_plain_text());
             }
             let Some((first, header)) = span.tail.clone() else { continue };
             has_begun = true;
@@ -164,13 +167,22 @@ impl<S: Store, L: Leader> Archiver<S, L> {
             }
         }
         // Only a segment counts as a beginning, because a failed upload can leave an empty folder.
-        if is_plain && !has_begun && self.is_any_cluster_encrypted().await.map_err(unchecked)? {
-            return Err(NO_RECIPIENT.into());
+        if is_plain
+            && mutant!(BeginInPlainText, !has_begun, false)
+            && self.is_any_cluster_encrypted().await.map_err(unchecked)?
+        {
+            return Err(self.refuse_plain_text());
         }
         match without_base {
             Some(tail) => Ok(tail),
             None => self.begin_span(&cluster, !ids.is_empty()).await,
         }
+    }
+
+    /// Ends the uploads for the rest of this term. Returns the reason.
+    fn refuse_plain_text(&self) -> Trouble {
+        self.lacks_recipient.set(true);
+        NO_RECIPIENT.into()
     }
 
     /// Returns whether the prefix has an encrypted back-up. A restored cluster has a folder of its own

@@ -26,6 +26,9 @@ use super::{
 pub struct SimLeader {
     world: Shared,
     cluster: usize,
+    cluster_id: u64,
+    /// Whether this leader has refused to upload plain text.
+    has_refused: Cell<bool>,
     term: u64,
     skew_ms: u64,
     /// The revision at each time at which the tasks have asked for the state.
@@ -37,12 +40,14 @@ pub struct SimLeader {
 }
 
 impl SimLeader {
-    pub fn new(world: &Shared, cluster: usize) -> Self {
+    pub fn new(world: &Shared, cluster: usize, cluster_id: u64) -> Self {
         let keeps_up = world.borrow_mut().dice.permille(500);
         let own = &world.borrow().clusters[cluster];
         Self {
             world: Rc::clone(world),
             cluster,
+            cluster_id,
+            has_refused: Cell::new(false),
             term: own.term,
             skew_ms: own.skew_ms,
             revisions: RefCell::default(),
@@ -67,7 +72,7 @@ impl Leader for SimLeader {
     type Checkpoint = SimCheckpoint;
 
     fn cluster_id(&self) -> u64 {
-        7
+        self.cluster_id
     }
 
     fn now_ms(&self) -> u64 {
@@ -79,6 +84,8 @@ impl Leader for SimLeader {
     }
 
     async fn barrier(&self) -> Worked<u64> {
+        // Each look at the store begins with a barrier.
+        assert!(!self.has_refused.get(), "a leader that has refused plain text tries again");
         self.take_time().await;
         if !self.leads() {
             return Err("deposed".into());
@@ -163,6 +170,10 @@ impl Leader for SimLeader {
             // A deposed leader looks for segments that its successor has pruned.
             Notice::Loss(span) if leads => {
                 assert!(world.clusters.len() > 1, "nobody has deleted objects of {span}");
+            }
+            Notice::Problem(_, Some(problem)) if problem.contains("no --backup-recipient") => {
+                self.has_refused.set(true);
+                world.note("refusal of plain text");
             }
             _ => {}
         }

@@ -4,7 +4,7 @@
 //! the other simulator shows of it: a proposal is committed in its term or never, and a deposed leader
 //! goes on for a while. The store stalls, errs, loses answers, and carries out requests long after
 //! their senders have given up. The log drops entries that the archive lacks, and a copy of the
-//! cluster's disks starts beside it with the same prefix.
+//! cluster's disks starts beside it with the same prefix. Some leaders lack the recipient.
 //!
 //! `ARCHIVE_SEED=x` repeats one run, and `ARCHIVE_SEEDS=n` sets their number.
 
@@ -22,7 +22,7 @@ mod store;
 mod world;
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     env,
     pin::Pin,
     rc::Rc,
@@ -39,6 +39,10 @@ use leader::SimLeader;
 use store::SimStore;
 use world::{KEEP_MS, MAX_LAG_MS, Shared, TICK_MS, World};
 
+/// ID of the cluster and its copy, and that of a cluster that was restored from their back-up.
+const CLUSTER_ID: u64 = 7;
+const RESTORED_CLUSTER_ID: u64 = 8;
+
 /// Number of ticks with faults.
 const FAULTY_TICKS: u64 = 1_600;
 
@@ -49,7 +53,7 @@ const CHECK_TICKS: u64 = 100;
 const SETTLING_TICKS: u64 = 3 * KEEP_MS / TICK_MS;
 
 /// Things that must happen in some run, so that the checks are not idle.
-const EXPECTED: [&str; 9] = [
+const EXPECTED: [&str; 10] = [
     "gap",
     "copy of the cluster",
     "late request",
@@ -59,12 +63,14 @@ const EXPECTED: [&str; 9] = [
     "restore to a time",
     "verified hash",
     "named object",
+    "refusal of plain text",
 ];
 
 /// A task of a leader, and the time at which the leader learns that it was deposed.
 struct Task {
     cluster: usize,
     ends_at: Option<u64>,
+    lacks_recipient: bool,
     future: Pin<Box<dyn Future<Output = Fatal>>>,
 }
 
@@ -83,14 +89,20 @@ fn lead(world: &Shared, cluster: usize, tasks: &mut Vec<Task>) {
             min_log_bytes: dice.pick(&[1_000, 1 << 20]),
         }
     };
-    let leader = SimLeader::new(world, cluster);
-    let shipping = Rc::new(Archiver::new(SimStore::faulty(world), leader, options));
+    let is_encrypted = world.borrow().bucket.has_encrypted_segment();
+    let lacks_recipient = is_encrypted && world.borrow_mut().fault(200);
+    // To the back-up, a restored cluster is the same data under another ID.
+    let is_restored = lacks_recipient && world.borrow_mut().fault(500);
+    let cluster_id = if is_restored { RESTORED_CLUSTER_ID } else { CLUSTER_ID };
+    let leader = SimLeader::new(world, cluster, cluster_id);
+    let store = SimStore::faulty(world, lacks_recipient);
+    let shipping = Rc::new(Archiver::new(store, leader, options));
     let keeping = Rc::clone(&shipping);
     let futures: [Pin<Box<dyn Future<Output = Fatal>>>; 2] = [
         Box::pin(async move { shipping.ship_log().await }),
         Box::pin(async move { keeping.keep_bases().await }),
     ];
-    tasks.extend(futures.map(|future| Task { cluster, ends_at: None, future }));
+    tasks.extend(futures.map(|future| Task { cluster, ends_at: None, lacks_recipient, future }));
 }
 
 /// Advances the time, and lets everybody act.
@@ -113,6 +125,17 @@ fn tick(world: &Shared, tasks: &mut Vec<Task>) {
     }
 }
 
+/// Ends all faults, and restarts the leaders that lack the recipient with it.
+fn end_faults(world: &Shared, tasks: &mut Vec<Task>) {
+    world.borrow_mut().has_faults = false;
+    let stopped = tasks.extract_if(.., |task| task.lacks_recipient && task.ends_at.is_none());
+    let clusters: BTreeSet<_> = stopped.map(|task| task.cluster).collect();
+    for cluster in clusters {
+        world.borrow_mut().elect(cluster);
+        lead(world, cluster, tasks);
+    }
+}
+
 /// Runs one seed. Returns how often each notable thing has happened.
 fn run(seed: u64) -> BTreeMap<&'static str, u64> {
     let world = World::new(seed);
@@ -124,7 +147,7 @@ fn run(seed: u64) -> BTreeMap<&'static str, u64> {
     }
     checks::damage_is_named(&world);
 
-    world.borrow_mut().has_faults = false;
+    end_faults(&world, &mut tasks);
     (0..SETTLING_TICKS).for_each(|_| tick(&world, &mut tasks));
     if world.borrow().clusters.len() == 1 {
         assert!(checks::has_present(&world, 0), "the archive lacks the last writes");

@@ -37,6 +37,11 @@ impl Bucket {
         Self { objects: BTreeMap::new(), uploads: 0, away_until: 0, is_encrypted, late: Vec::new() }
     }
 
+    /// Returns whether a leader without a recipient can tell that it needs one.
+    pub fn has_encrypted_segment(&self) -> bool {
+        self.is_encrypted && self.objects.keys().any(|name| name.contains("/log/"))
+    }
+
     /// Carries out the late requests that are due. Returns their number.
     pub fn carry_out_late(&mut self, now: u64) -> usize {
         let due: Vec<_> = self.late.extract_if(.., |(arrival, _)| *arrival <= now).collect();
@@ -72,17 +77,19 @@ impl Bucket {
 pub struct SimStore {
     world: Shared,
     is_faulty: bool,
+    /// Whether the operator has forgotten to give this member the recipient of an encrypted back-up.
+    lacks_recipient: bool,
 }
 
 impl SimStore {
     /// Returns the client of a member.
-    pub fn faulty(world: &Shared) -> Self {
-        Self { world: Rc::clone(world), is_faulty: true }
+    pub fn faulty(world: &Shared, lacks_recipient: bool) -> Self {
+        Self { world: Rc::clone(world), is_faulty: true, lacks_recipient }
     }
 
     /// Returns a client whose requests take no time and never fail.
     pub fn direct(world: &Shared) -> Self {
-        Self { world: Rc::clone(world), is_faulty: false }
+        Self { world: Rc::clone(world), is_faulty: false, lacks_recipient: false }
     }
 
     /// Carries a request or an answer.
@@ -107,6 +114,7 @@ impl SimStore {
     }
 
     async fn write(&self, write: Write) -> Worked<()> {
+        assert!(!self.lacks_recipient, "a member without the recipient changes the store");
         self.travel().await?;
         {
             let world = &mut *self.world.borrow_mut();
@@ -156,7 +164,8 @@ impl Store for SimStore {
     }
 
     fn recipients_id(&self) -> Bytes {
-        if self.world.borrow().bucket.is_encrypted { "key".into() } else { Bytes::new() }
+        let encrypts = self.world.borrow().bucket.is_encrypted && !self.lacks_recipient;
+        if encrypts { "key".into() } else { Bytes::new() }
     }
 
     fn encrypt(&self, body: &[u8]) -> Result<Vec<u8>, String> {
