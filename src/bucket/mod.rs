@@ -4,11 +4,12 @@
 //!
 //! - A request has 30 seconds. It is repeated after a 5xx, a 429 and a failed connection, and after a
 //!   timeout only if it is idempotent. So a `create` may report as existing what it has just written.
-//! - Listings fetch all their pages, and are not ordered for a directory.
+//! - Listings fetch all their pages. One key with a control character fails them.
 //! - `put_opts` is always one request. Nothing here uses multipart uploads.
 //! - A file is written beside its place and then linked or renamed. It is synced only on request.
 
 mod cloud;
+mod directory;
 
 use std::{
     cell::OnceCell,
@@ -90,11 +91,15 @@ impl Bucket {
             BackupUrl::Directory(_) => "",
         };
         let path = Path::parse(format!("{prefix}/{name}").trim_matches('/'));
-        path.map_err(|cause| self.failed("name", name)(cause.into()))
+        path.map_err(self.failed("name", name))
     }
 
     /// Returns a function that explains the failure of a request.
-    fn failed(&self, action: &str, name: &str) -> impl Fn(Error) -> Trouble {
+    fn failed<E: std::error::Error + 'static>(
+        &self,
+        action: &str,
+        name: &str,
+    ) -> impl Fn(E) -> Trouble {
         move |error| {
             // The outer errors of a connection say only that a request has failed.
             let outer: &dyn std::error::Error = &error;
@@ -158,12 +163,15 @@ impl Store for Bucket {
     }
 
     async fn list(&self, folder: &str, after: &str) -> Worked<Vec<Listed>> {
+        let store = self.store()?;
+        if let BackupUrl::Directory(dir) = &self.url {
+            let files = directory::files(dir.join(folder), after.to_owned()).await;
+            return files.map_err(self.failed("list", folder));
+        }
         let path = self.path(folder)?;
         let listing = match after {
-            "" => self.store()?.list(Some(&path)),
-            _ => self
-                .store()?
-                .list_with_offset(Some(&path), &self.path(&format!("{folder}/{after}"))?),
+            "" => store.list(Some(&path)),
+            _ => store.list_with_offset(Some(&path), &self.path(&format!("{folder}/{after}"))?),
         };
         let named = listing.map_ok(|meta| {
             let name = meta.location.as_ref().get(path.as_ref().len() + 1..).unwrap_or_default();
@@ -173,7 +181,11 @@ impl Store for Bucket {
     }
 
     async fn folders(&self, folder: &str) -> Worked<Vec<String>> {
-        let listing = self.store()?.list_with_delimiter(Some(&self.path(folder)?)).await;
+        let store = self.store()?;
+        if let BackupUrl::Directory(dir) = &self.url {
+            return directory::folders(dir.join(folder)).await.map_err(self.failed("list", folder));
+        }
+        let listing = store.list_with_delimiter(Some(&self.path(folder)?)).await;
         let folders = listing.map_err(self.failed("list", folder))?.common_prefixes;
         Ok(folders.iter().filter_map(|path| Some(path.filename()?.to_owned())).collect())
     }

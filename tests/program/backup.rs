@@ -2,8 +2,10 @@
 //! server and faults.
 
 use std::{
+    ffi::OsStr,
     fs,
     io::Read as _,
+    os::unix::ffi::OsStrExt as _,
     path::{Path, PathBuf},
     process::Stdio,
 };
@@ -184,6 +186,25 @@ async fn a_damaged_missing_or_foreign_object_is_named_and_leaves_no_store() {
         fs::write(&object, intact).expect("a repair");
     }
     store.run(report, &["verify"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn foreign_files_with_odd_names_stop_neither_the_leader_nor_a_restore() {
+    let store = Store::new();
+    let add_foreign_files = |folder: &Path| {
+        fs::create_dir_all(folder.join(OsStr::from_bytes(b"Latin-1 \xe4"))).expect("a folder");
+        fs::write(folder.join("Icon\r"), "of macOS").expect("a file");
+    };
+    add_foreign_files(&store.dir());
+    let mut cluster = store.cluster(1, &[]).await;
+    // These are the folders of the log, the span and the cluster.
+    store.objects("/log/")[0].ancestors().skip(1).take(3).for_each(add_foreign_files);
+
+    cluster.node_mut(1).kill();
+    cluster.node_mut(1).start().await;
+    cluster.http(1).put("key", "saved").await;
+    store.until_revision(2).await;
+    assert!(store.run(report, &["export"]).contains("saved"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
