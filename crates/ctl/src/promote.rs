@@ -165,6 +165,11 @@ async fn show_steps(
             status.problems().into_iter().filter(|_| step != Step::Stopping || last.hands_over);
         let now: Vec<_> = now.map(str::to_owned).collect();
         now.iter().filter(|problem| !problems.contains(*problem)).for_each(|problem| note(problem));
+        if problems.is_empty() && !now.is_empty() && step != Step::Checking {
+            note(
+                "this waits for the source; if that is lost for good, see `metastore promote --force`",
+            );
+        }
         problems = now;
         tokio::time::sleep(POLL_INTERVAL).await;
         status = ask(client, Mode::Read).await.map_err(|error| {

@@ -137,6 +137,27 @@ async fn a_promotion_can_be_aborted_and_ends_when_etcd_is_stopped() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_standby_that_returns_leaves_a_disarmed_etcd_writable() {
+    let Some((etcd, mut source)) = Etcd::start().await else { return };
+    source.put("key", "x", None).await.expect("a put");
+    let mut standby = start_standby(1, &etcd.url(), &[]).await;
+    until_equal_at(&standby, 2).await;
+    let mut interrupted = promote_until_fenced(&standby);
+    interrupted.kill().and_then(|()| interrupted.wait()).expect("its end");
+    standby.node_mut(1).kill();
+    let disarm =
+        Command::new("etcdctl").args(["alarm", "disarm", "--endpoints", &etcd.url()]).output();
+    assert!(disarm.expect("etcdctl").status.success());
+    source.put("key", "y", None).await.expect("the fence is lifted");
+
+    standby.start_all().await;
+    standby.node(1).wait_log("somebody has lifted the fence").await;
+    until_role(&standby, "the abort", |role| role["promotion"].is_null()).await;
+    source.put("key", "z", None).await.expect("no new fence");
+    until_equal_at(&standby, 4).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_way_back_to_etcd_keeps_revisions_leases_and_users() {
     let Some((mut etcd, mut source)) = Etcd::start().await else { return };
     let copied = fill(&mut source, "before").await;

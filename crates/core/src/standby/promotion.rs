@@ -21,6 +21,9 @@ const STOP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Bits of a fence's ID that hold the number of the attempt. The others identify the standby.
 const ATTEMPT_MASK: u64 = (1 << 24) - 1;
 
+/// Reason of an abort after the fence has vanished.
+const LIFTED: &str = "somebody has lifted the fence at the source";
+
 impl<S: Source, C: Cluster> Standby<S, C> {
     /// Takes the next step of the promotion.
     pub(super) async fn promote(
@@ -30,7 +33,8 @@ impl<S: Source, C: Cluster> Standby<S, C> {
     ) -> Worked<()> {
         let attempt = state.attempts;
         let promotion = self.following()?.promotion.unwrap_or_default();
-        let next = match promotion.step() {
+        let step = promotion.step();
+        let next = match step {
             // A promotion that went on by itself hours later would surprise everybody.
             Step::Checking => match self.check(link).await {
                 Err(Trouble::Passing(reason)) => {
@@ -58,17 +62,19 @@ impl<S: Source, C: Cluster> Standby<S, C> {
         };
         let Some(next) = next else { return Ok(()) };
         let advance = Advance { attempt, promotion: Some(next), reason: String::new() };
-        self.cluster.propose(self.following()?.source_id, Change::Advance(advance)).await
+        match self.cluster.propose(self.following()?.source_id, Change::Advance(advance)).await {
+            // The operator has aborted the promotion meanwhile, which is no problem to report.
+            Err(Trouble::Passing(_)) if self.cluster.replication().step() != step => Ok(()),
+            proposed => proposed,
+        }
     }
 
     async fn abort(&self, attempt: u64, reason: String) -> Worked<()> {
         let promotion = Some(at(Step::Aborting, Promotion::default()));
-        self.cluster
-            .propose(
-                self.following()?.source_id,
-                Change::Advance(Advance { attempt, promotion, reason }),
-            )
-            .await
+        // The command that would show the reason may have ended.
+        self.cluster.warn(&format!("aborting the promotion: {reason}"));
+        let advance = Advance { attempt, promotion, reason };
+        self.cluster.propose(self.following()?.source_id, Change::Advance(advance)).await
     }
 
     /// Does everything that reads all data while the source still takes writes.
@@ -101,19 +107,25 @@ impl<S: Source, C: Cluster> Standby<S, C> {
         Err("the standby does not keep up with the source".into())
     }
 
-    /// Raises the fence, and reads the last revision behind it.
+    /// Raises the fence or checks that it is still there, and reads the last revision behind it.
     async fn fence(
         &self,
         link: &S::Link,
         attempt: u64,
         promotion: Promotion,
     ) -> Worked<Option<Promotion>> {
-        if !mutant!(PromoteBeforeFence) || promotion.hands_over {
+        let id = self.fence_id(attempt);
+        // Only a promotion that has read a revision behind its fence has one.
+        let was_raised = promotion.revision != 0;
+        if !was_raised && (!mutant!(PromoteBeforeFence) || promotion.hands_over) {
             let promotions = self.cluster.replication().promotions;
-            link.raise_fence(Fence { id: self.fence_id(attempt), promotions }).await?;
+            link.raise_fence(Fence { id, promotions }).await?;
         }
-        if let Some(other) = self.foreign_fence(&link.fences().await?) {
-            self.abort(attempt, other).await?;
+        let fences = link.fences().await?;
+        // An operator who lifts the fence wants the source to serve. Another fence would stop it again.
+        let lifted = (was_raised && !fences.contains(&id)).then(|| LIFTED.to_owned());
+        if let Some(reason) = self.foreign_fence(&fences).or(lifted) {
+            self.abort(attempt, reason).await?;
             return Ok(None);
         }
         if !link.obeys_fences().await? {

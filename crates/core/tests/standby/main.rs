@@ -46,13 +46,14 @@ const FAULTY_TICKS: u64 = 1_200;
 const SETTLING_TICKS: u64 = 8_000;
 
 /// Things that must happen in some run, so that the checks are not idle.
-const EXPECTED: [&str; 9] = [
+const EXPECTED: [&str; 10] = [
     "lost standby",
     "new copy",
     "staged revision",
     "promotion from etcd",
     "promotion from metastore",
     "abort",
+    "abort after a lifted fence",
     "forced promotion",
     "swap",
     "superseded",
