@@ -1,14 +1,14 @@
 //! Options of a member's continuous back-up, and of the `metastore backup` commands.
 
 use std::{
-    io::{self, BufWriter, Write as _},
+    io::{self, Write as _},
     path::PathBuf,
     time::Duration,
 };
 
 use clap::{Args, Subcommand};
 use metastore_client::time::Moment;
-use metastore_ctl::{FormatOption, Raw};
+use metastore_ctl::{ExportWriter, FormatOption, Raw};
 
 use super::snapshot::NewMemberArgs;
 use crate::{
@@ -241,19 +241,20 @@ impl ExportMomentArgs {
     fn run(self) -> Result<(), Fatal> {
         let RehearsalArgs { moment, temp_dir } = self.rehearsal;
         let Raw(prefix) = self.prefix.unwrap_or_default();
-        let mut output = BufWriter::new(io::stdout().lock());
+        let unwritten = |cause: io::Error| {
+            let what = format!("cannot write the output: {cause}");
+            Fatal::new(what, "check the free space; the export is not complete")
+        };
+        let mut writer = ExportWriter::to_stdout().map_err(unwritten)?;
         let mut written = Ok(());
         let report = moment.open()?.export(moment.to.0, temp_dir, &prefix, &mut |pair| {
-            written = writeln!(output, "{}", metastore_ctl::export_line(&pair.into()));
+            written = writer.write(&pair.into());
             written.is_ok()
         })?;
-        match written.and_then(|()| output.flush()) {
+        match written.and_then(|()| writer.finish()) {
             Ok(()) => drop(writeln!(io::stderr(), "{}", report.text)),
             Err(cause) if cause.kind() == io::ErrorKind::BrokenPipe => {}
-            Err(cause) => {
-                let what = format!("cannot write the output: {cause}");
-                return Err(Fatal::new(what, "check the free space; the export is not complete"));
-            }
+            Err(cause) => return Err(unwritten(cause)),
         }
         Ok(())
     }

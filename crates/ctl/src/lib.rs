@@ -11,6 +11,7 @@ mod client;
 mod completion;
 mod diff;
 mod edit;
+mod export;
 mod health;
 mod help;
 mod history;
@@ -46,8 +47,8 @@ use tokio::runtime::{Builder, Runtime};
 pub use args::{ClusterOption, DEFAULT_ENDPOINT, FormatOption, Options, Raw, takes_raw_operands};
 pub use completion::Operand;
 pub use error::{Error, Exit};
+pub use export::{ExportWriter, export_line};
 pub use help::with_help;
-pub use listing::export_line;
 
 use client::Client;
 use error::{Result, local};
@@ -80,7 +81,7 @@ pub enum Command {
     /// Count keys and bytes by folder.
     Du(listing::Du),
     /// Print keys and values as JSON lines.
-    Export(listing::Export),
+    Export(export::Export),
     /// Write the keys of a file in JSON, CSV, YAML or .env.
     ///
     /// The file may also be an export of etcdctl or Consul.
@@ -158,7 +159,7 @@ impl Command {
             Self::Diff(command) => command.run(client, out).await,
             Self::Revert(command) => command.run(client, out).await,
             Self::Du(command) => command.run(client, out).await,
-            Self::Export(command) => command.run(client, out).await,
+            Self::Export(command) => command.run(client).await,
             Self::Import(command) => command.run(client, out).await,
             Self::Lock(command) => command.run(&mut client.fork()).await,
             Self::Lease(command) => command.run(client, out).await,

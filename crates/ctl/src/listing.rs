@@ -1,4 +1,4 @@
-//! `ls`, `du` and `export`.
+//! `ls` and `du`.
 
 use bytes::{Bytes, BytesMut};
 use http_body_util::BodyExt as _;
@@ -11,7 +11,7 @@ use crate::{
     client::Client,
     error::Result,
     json,
-    output::{Output, json_line, shown},
+    output::{Output, shown},
     scan::{Scan, Span, successor},
     times,
 };
@@ -202,29 +202,4 @@ impl Du {
         list(client, scan, &prefix, false, &mut count).await?;
         open.iter().rev().chain([&total]).try_for_each(|folder| folder.print(out))
     }
-}
-
-#[derive(Debug, Clone, clap::Args)]
-pub struct Export {
-    /// Beginning of the keys, such as app/ [default: all keys].
-    prefix: Option<Raw>,
-    #[command(flatten)]
-    view: ViewOptions,
-}
-
-impl Export {
-    pub(crate) async fn run(self, client: &mut Client, out: &mut Output) -> Result<()> {
-        let span = Span::prefix(&self.prefix.unwrap_or_default().0);
-        let view = self.view.resolve(client).await?;
-        let mut scan = Scan::new(client, span, view).await?;
-        while let Some(kv) = scan.next(client).await? {
-            out.json(&json::pair(&kv))?;
-        }
-        Ok(())
-    }
-}
-
-/// Returns a key as a line of an export, without the line end.
-pub fn export_line(kv: &KeyValue) -> String {
-    json_line(&json::pair(kv))
 }

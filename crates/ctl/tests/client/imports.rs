@@ -1,6 +1,9 @@
 //! `import`: folders, leases, limits, and the files of etcdctl.
 
+use std::fs;
+
 use metastore_harness::testing::Cluster;
+use tempfile::TempDir;
 
 use crate::{Shell, is_installed};
 
@@ -87,4 +90,26 @@ async fn a_key_that_gets_a_lease_meanwhile_is_not_pruned() {
     import.answer("y");
     import.ends(4);
     assert_eq!(sh.ok("$M ls -r"), "app/lock\n");
+}
+
+#[tokio::test]
+async fn an_export_that_has_broken_off_prunes_nothing() {
+    let mut cluster = Cluster::start(1).await;
+    let sh = Shell::of(&cluster, &[1]);
+    // These are more bytes than the window of a stream and a pipe hold together.
+    for number in 0..50 {
+        cluster.http(1).put(&format!("app/{number}"), &"v".repeat(500_000)).await;
+    }
+    let mut export = sh.start("exec $M export app/ --timeout 1s");
+    export.read_until("{");
+    cluster.node_mut(1).kill();
+    let export = export.output();
+    assert!(!export.status.success(), "the export is complete");
+
+    cluster.start_all().await;
+    let dir = TempDir::new().expect("a directory");
+    let file = dir.path().join("app.jsonl");
+    fs::write(&file, [b"{", &export.stdout[..]].concat()).expect("a file");
+    sh.fails(&format!("$M import {} --prune=app/ -y", file.display()), 1, "the JSON ends");
+    assert_eq!(sh.json("$M du app/")["keys"], 50);
 }
