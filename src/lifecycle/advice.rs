@@ -373,7 +373,7 @@ pub(super) fn forced(new_cluster_id: Option<u64>) -> String {
 pub(super) fn force_interrupted() -> Fatal {
     Fatal::new(
         "a start with --force-new-cluster was interrupted",
-        format!("repeat it; if the others run, keep this directory aside, {REPLACE}"),
+        format!("repeat it, unless a majority runs: then keep this directory aside, {REPLACE}"),
     )
 }
 
