@@ -266,6 +266,7 @@ impl Check {
             | Mutant::ResumeAtNext
             | Mutant::KeepVanishedKeys
             | Mutant::TrustUnseenFence
+            | Mutant::RaiseFenceAgain
             | Mutant::CopyBeforeUsers => Self::Standby,
             Mutant::SkipEntry
             | Mutant::ContinueForeignSpan

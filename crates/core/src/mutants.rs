@@ -342,6 +342,8 @@ mutants! {
     CopyBeforeUsers,
     /// A standby takes over from a stopped etcd whose fence it has not seen for long.
     TrustUnseenFence,
+    /// A standby raises a fence again that the operator may have lifted.
+    RaiseFenceAgain,
 
     // Continuous back-up.
     /// A new leader continues the archive one entry too late.

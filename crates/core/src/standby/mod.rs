@@ -109,6 +109,8 @@ pub struct Standby<S, C> {
     reached_peer_urls: RefCell<Vec<String>>,
     /// [Time](Cluster::elapsed) at which this member has last seen the fence hold.
     fence_seen_at: Cell<Option<Duration>>,
+    /// Attempt at a promotion that this member has checked, until it asks for its fence.
+    checked_attempt: Cell<Option<u64>>,
 }
 
 impl<S: Source, C: Cluster> Standby<S, C> {
@@ -124,6 +126,7 @@ impl<S: Source, C: Cluster> Standby<S, C> {
             has_users: Cell::new(false),
             reached_peer_urls: RefCell::default(),
             fence_seen_at: Cell::new(None),
+            checked_attempt: Cell::new(None),
         }
     }
 

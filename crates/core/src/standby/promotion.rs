@@ -1,4 +1,4 @@
-//! The steps of a planned promotion. Each can be repeated, by any leader.
+//! The steps of a planned promotion. Each can be repeated, by any leader, but no fence is raised twice.
 
 use std::time::Duration;
 
@@ -21,8 +21,9 @@ const STOP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Bits of a fence's ID that hold the number of the attempt. The others identify the standby.
 const ATTEMPT_MASK: u64 = (1 << 24) - 1;
 
-/// Reason of an abort after the fence has vanished.
-const LIFTED: &str = "somebody has lifted the fence at the source";
+/// Reason of an abort at a source that lacks the fence.
+const NO_FENCE: &str =
+    "somebody has lifted the fence at the source, or the request for it has failed";
 
 impl<S: Source, C: Cluster> Standby<S, C> {
     /// Takes the next step of the promotion.
@@ -41,7 +42,10 @@ impl<S: Source, C: Cluster> Standby<S, C> {
                     *link = None;
                     return self.abort(attempt, reason).await;
                 }
-                checked => Some(checked?),
+                checked => {
+                    self.checked_attempt.set(Some(attempt));
+                    Some(checked?)
+                }
             },
             Step::Fencing => self.fence(self.link(link).await?, attempt, promotion).await?,
             Step::Draining => self.drain(self.link(link).await?, attempt, promotion).await?,
@@ -114,17 +118,16 @@ impl<S: Source, C: Cluster> Standby<S, C> {
         attempt: u64,
         promotion: Promotion,
     ) -> Worked<Option<Promotion>> {
-        let id = self.fence_id(attempt);
-        // Only a promotion that has read a revision behind its fence has one.
-        let was_raised = promotion.revision != 0;
-        if !was_raised && (!mutant!(PromoteBeforeFence) || promotion.hands_over) {
+        // A fence is asked for once, by the leader that has made the check. Nobody else can tell a request
+        // that was lost from a fence that an operator has lifted to let the source serve again.
+        let is_due = self.checked_attempt.take() == Some(attempt) || mutant!(RaiseFenceAgain);
+        if is_due && (!mutant!(PromoteBeforeFence) || promotion.hands_over) {
             let promotions = self.cluster.replication().promotions;
-            link.raise_fence(Fence { id, promotions }).await?;
+            link.raise_fence(Fence { id: self.fence_id(attempt), promotions }).await?;
         }
         let fences = link.fences().await?;
-        // An operator who lifts the fence wants the source to serve. Another fence would stop it again.
-        let lifted = (was_raised && !fences.contains(&id)).then(|| LIFTED.to_owned());
-        if let Some(reason) = self.foreign_fence(&fences).or(lifted) {
+        let missing = (!self.is_fenced(&fences, attempt, &promotion)).then(|| NO_FENCE.to_owned());
+        if let Some(reason) = self.foreign_fence(&fences).or(missing) {
             self.abort(attempt, reason).await?;
             return Ok(None);
         }
@@ -222,14 +225,17 @@ impl<S: Source, C: Cluster> Standby<S, C> {
     /// Returns whether the fence is still raised, and the source has not changed behind it.
     async fn fence_holds(&self, link: &S::Link, attempt: u64, at: &Promotion) -> Worked<bool> {
         let asked_at = self.cluster.elapsed();
-        let is_raised = link.fences().await?.contains(&self.fence_id(attempt));
+        let is_raised = self.is_fenced(&link.fences().await?, attempt, at);
         let is_obeyed = link.obeys_fences().await?;
         let is_unchanged = link.describe().await?.revision == at.revision;
-        let holds = (is_raised || mutant!(PromoteBeforeFence) && !at.hands_over)
-            && is_obeyed
-            && is_unchanged;
+        let holds = is_raised && is_obeyed && is_unchanged;
         self.fence_seen_at.set(holds.then_some(asked_at));
         Ok(holds)
+    }
+
+    /// Returns whether the fence of an attempt is among those of the source.
+    fn is_fenced(&self, fences: &[u64], attempt: u64, at: &Promotion) -> bool {
+        fences.contains(&self.fence_id(attempt)) || mutant!(PromoteBeforeFence) && !at.hands_over
     }
 
     /// Lifts this standby's fences up to an attempt that was aborted.

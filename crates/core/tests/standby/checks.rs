@@ -33,8 +33,7 @@ impl World {
             (Some(former), Some(following)) => {
                 assert_eq!(following.differs_at, 0, "the hashes differ");
                 if before.step() == Step::Aborting && state.step() == Step::None {
-                    let was_lifted = following.abort_reason.contains("lifted the fence");
-                    assert!(!was_lifted || self.was_disarmed, "nobody has lifted the fence");
+                    let was_lifted = self.was_disarmed && following.abort_reason.contains("lifted");
                     self.note(if was_lifted { "abort after a lifted fence" } else { "abort" });
                 }
                 if let Op::Replicate(Replicate { change: Some(Change::Install(it)), .. }) = op

@@ -26,11 +26,13 @@ use super::{
 pub struct Remote {
     world: Shared,
     site: usize,
+    /// Term in which the member that uses this link leads the other site.
+    term: u64,
 }
 
 impl Remote {
     pub fn new(world: &Shared, site: usize) -> Self {
-        Self { world: Rc::clone(world), site }
+        Self { world: Rc::clone(world), site, term: world.borrow().sites[1 - site].term }
     }
 
     /// Carries a message over the link.
@@ -181,6 +183,10 @@ impl Link for Remote {
     }
 
     async fn raise_fence(&self, fence: Fence) -> Worked<()> {
+        if self.world.borrow().sites[1 - self.site].term == self.term {
+            let is_new = self.world.borrow_mut().asked_fences.insert(fence.id);
+            assert!(is_new, "a fence that the operator may have lifted is raised again");
+        }
         self.set_role(Request::RaiseFence(fence)).await
     }
 
@@ -246,7 +252,7 @@ impl RemoteWatch {
 
 impl Watch for RemoteWatch {
     async fn next(&mut self) -> Worked<WatchMessage> {
-        let Remote { world, site } = self.remote.clone();
+        let Remote { world, site, .. } = self.remote.clone();
         loop {
             if self.arrived.is_empty() {
                 let has_more = || world.borrow().sites[site].machine.revision() >= self.next;

@@ -1,6 +1,12 @@
 //! The two sites, the time and the faults.
 
-use std::{cell::RefCell, collections::BTreeMap, future::poll_fn, rc::Rc, task::Poll};
+use std::{
+    cell::RefCell,
+    collections::{BTreeMap, BTreeSet},
+    future::poll_fn,
+    rc::Rc,
+    task::Poll,
+};
 
 use metastore_core::proto::{Outcome, command::Op};
 use tempfile::TempDir;
@@ -34,6 +40,8 @@ pub struct World {
     pub was_forced: bool,
     /// Whether the operator has lifted a fence at its source.
     pub was_disarmed: bool,
+    /// Fences for which a standby has asked, except through a deposed leader.
+    pub asked_fences: BTreeSet<u64>,
     /// How often each notable thing has happened.
     pub seen: BTreeMap<&'static str, u64>,
     pub scratch: TempDir,
@@ -55,6 +63,7 @@ impl World {
             late: Vec::new(),
             was_forced: false,
             was_disarmed: false,
+            asked_fences: BTreeSet::new(),
             seen: BTreeMap::new(),
             scratch: TempDir::new().unwrap(),
         };
