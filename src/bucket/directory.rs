@@ -4,7 +4,7 @@
 //! (`local.rs`: `filesystem_to_path`). Somebody's `Icon\r` would then stop the back-up and its restore.
 
 use std::{
-    fs,
+    fs::{self, Metadata},
     io::{self, ErrorKind},
     path::{Path, PathBuf},
 };
@@ -17,14 +17,18 @@ use crate::archive::Listed;
 pub(super) async fn files(folder: PathBuf, after: String) -> io::Result<Vec<Listed>> {
     let is_wanted = move |name: &str| name > after.as_str() && !is_staged(name);
     let entries = spawn_blocking(move || entries(&folder, is_wanted)).await??;
-    let files = entries.into_iter().filter(|(_, metadata)| metadata.is_file());
-    Ok(files.map(|(name, metadata)| Listed { name, size: metadata.len() }).collect())
+    let files = entries.into_iter().filter_map(|(name, metadata)| match metadata {
+        Some(metadata) => metadata.is_file().then(|| Listed { name, size: metadata.len() }),
+        None => Some(Listed { name, size: 0 }),
+    });
+    Ok(files.collect())
 }
 
 /// Returns the names of the folders in a folder.
 pub(super) async fn folders(folder: PathBuf) -> io::Result<Vec<String>> {
     let entries = spawn_blocking(move || entries(&folder, |_| true)).await??;
-    let folders = entries.into_iter().filter(|(_, metadata)| metadata.is_dir());
+    let folders =
+        entries.into_iter().filter(|(_, metadata)| metadata.as_ref().is_none_or(Metadata::is_dir));
     Ok(folders.map(|(name, _)| name).collect())
 }
 
@@ -35,10 +39,13 @@ fn is_staged(name: &str) -> bool {
 }
 
 /// Returns the wanted entries of a folder, and follows links. A missing folder is empty, as in a bucket.
+///
+/// A link that cannot be followed has no metadata, and passes for a file and for a folder. If its name is
+/// one of the archive, reading it then fails with the cause. Any other name stops nothing.
 fn entries(
     folder: &Path,
     is_wanted: impl Fn(&str) -> bool,
-) -> io::Result<Vec<(String, fs::Metadata)>> {
+) -> io::Result<Vec<(String, Option<Metadata>)>> {
     let listing = match fs::read_dir(folder) {
         Err(cause) if cause.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
         listing => listing?,
@@ -52,10 +59,11 @@ fn entries(
             continue;
         }
         match fs::metadata(entry.path()) {
-            Ok(metadata) => entries.push((name, metadata)),
+            Ok(metadata) => entries.push((name, Some(metadata))),
             // The leader has pruned the file meanwhile, or a link leads nowhere.
             Err(cause) if cause.kind() == ErrorKind::NotFound => {}
-            Err(cause) => return Err(io::Error::new(cause.kind(), format!("{name}: {cause}"))),
+            Err(_) if entry.file_type()?.is_symlink() => entries.push((name, None)),
+            Err(cause) => return Err(cause),
         }
     }
     Ok(entries)

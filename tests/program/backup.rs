@@ -5,7 +5,7 @@ use std::{
     ffi::OsStr,
     fs,
     io::Read as _,
-    os::unix::ffi::OsStrExt as _,
+    os::unix::{ffi::OsStrExt as _, fs::symlink},
     path::{Path, PathBuf},
     process::Stdio,
 };
@@ -194,6 +194,7 @@ async fn foreign_files_with_odd_names_stop_neither_the_leader_nor_a_restore() {
     let add_foreign_files = |folder: &Path| {
         fs::create_dir_all(folder.join(OsStr::from_bytes(b"Latin-1 \xe4"))).expect("a folder");
         fs::write(folder.join("Icon\r"), "of macOS").expect("a file");
+        symlink("loop", folder.join("loop")).expect("a link");
     };
     add_foreign_files(&store.dir());
     let mut cluster = store.cluster(1, &[]).await;

@@ -73,7 +73,10 @@ pub(super) fn uploader(chunk: &str) -> Option<u64> {
     let [base, nonce, number, file] = chunk.splitn(4, '-').collect::<Vec<_>>()[..] else {
         return None;
     };
-    index(base).filter(|_| is_hex(nonce, 8) && is_decimal(number, 6) && is_file_name(file))
+    // Only the numbered files of a database have an extension. `CURRENT.bak` is somebody's copy.
+    let is_copy = file.rsplit_once('.').is_some_and(|(stem, _)| !is_decimal(stem, 1));
+    let is_chunk = is_hex(nonce, 8) && is_decimal(number, 6) && is_file_name(file) && !is_copy;
+    index(base).filter(|_| is_chunk)
 }
 
 /// Returns whether a name can be that of a database's file, and so leads out of no directory.
@@ -99,6 +102,11 @@ mod tests {
         let file = BaseFile { name: "MANIFEST-000005".into(), size: 9, uploaded_by: 7, nonce: 1 };
         let chunks: Vec<_> = chunks(&file, 4).collect();
         assert_eq!(chunks.iter().map(|name| uploader(name)).collect::<Vec<_>>(), [Some(7); 3]);
+        let chunk_of = |file: &str| format!("{}-00000001-000000-{file}", numbered(7));
+        assert_eq!(uploader(&chunk_of("000034.sst")), Some(7));
+        for copy in ["000034.sst.bak", "CURRENT.old"] {
+            assert_eq!(uploader(&chunk_of(copy)), None, "{copy}");
+        }
         assert_eq!(index(&numbered(u64::MAX)), Some(u64::MAX));
         assert!(cluster_id(&cluster_folder(1, 2)) == Some(1) && is_span_id(&span_id(1, 2)));
         for name in ["", "7", "2026-01-31", "notes.txt", &format!("{}.bak", numbered(7))] {
