@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use crate::etcd_command_line::{
     Running,
     files::{installed, real_etcd},
-    process::eventually,
+    process::{eventually, skipped},
     site::Site,
     wait_for,
 };
@@ -359,8 +359,12 @@ async fn the_remedy_for_an_etcd_above_its_quota_works() {
     // etcd logs a revocation under the alarm too.
     site.call(0, "lease/revoke", json!({"ID": 1})).await;
     stop(&mut etcd);
-    // Later versions of etcd store their position in the log with every entry.
-    let Err(refusal) = site.snapshot("import m0.etcd --data-dir new") else { return };
+    let Err(refusal) = site.snapshot("import m0.etcd --data-dir new") else {
+        return skipped(
+            "the remedy above the quota",
+            "etcd after 3.4 stores the index of each entry",
+        );
+    };
     assert!(refusal.contains("--quota-backend-bytes"), "{refusal}");
 
     let mut etcd = start_with_quota(1 << 30).await;
