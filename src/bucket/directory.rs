@@ -18,7 +18,7 @@ pub(super) async fn files(folder: PathBuf, after: String) -> io::Result<Vec<List
     let is_wanted = move |name: &str| name > after.as_str() && !is_staged(name);
     let entries = spawn_blocking(move || entries(&folder, is_wanted)).await??;
     let files = entries.into_iter().filter_map(|(name, metadata)| match metadata {
-        Some(metadata) => metadata.is_file().then(|| Listed { name, size: metadata.len() }),
+        Some(metadata) => metadata.is_file().then_some(Listed { name, size: metadata.len() }),
         None => Some(Listed { name, size: 0 }),
     });
     Ok(files.collect())
