@@ -167,7 +167,7 @@ async fn show_steps(
         now.iter().filter(|problem| !problems.contains(*problem)).for_each(|problem| note(problem));
         if problems.is_empty() && !now.is_empty() && step != Step::Checking {
             note(
-                "this waits for the source; if that is lost for good, see `metastore promote --force`",
+                "only if the source is lost for good, end the wait with `metastore promote --force`",
             );
         }
         problems = now;

@@ -151,7 +151,7 @@ async fn a_standby_that_returns_leaves_a_disarmed_etcd_writable() {
     source.put("key", "y", None).await.expect("the fence is lifted");
 
     standby.start_all().await;
-    standby.node(1).wait_log("somebody has lifted the fence").await;
+    standby.node(1).wait_log("somebody has lifted it").await;
     until_role(&standby, "the abort", |role| role["promotion"].is_null()).await;
     source.put("key", "z", None).await.expect("no new fence");
     until_equal_at(&standby, 4).await;

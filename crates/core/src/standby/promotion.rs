@@ -23,7 +23,7 @@ const ATTEMPT_MASK: u64 = (1 << 24) - 1;
 
 /// Reason of an abort at a source that lacks the fence.
 const NO_FENCE: &str =
-    "somebody has lifted the fence at the source, or the request for it has failed";
+    "the source has no fence: somebody has lifted it, or the request for it was lost";
 
 impl<S: Source, C: Cluster> Standby<S, C> {
     /// Takes the next step of the promotion.
@@ -121,12 +121,19 @@ impl<S: Source, C: Cluster> Standby<S, C> {
         // A fence is asked for once, by the leader that has made the check. Nobody else can tell a request
         // that was lost from a fence that an operator has lifted to let the source serve again.
         let is_due = self.checked_attempt.take() == Some(attempt) || mutant!(RaiseFenceAgain);
+        let mut why_missing = NO_FENCE.to_owned();
         if is_due && (!mutant!(PromoteBeforeFence) || promotion.hands_over) {
             let promotions = self.cluster.replication().promotions;
-            link.raise_fence(Fence { id: self.fence_id(attempt), promotions }).await?;
+            match link.raise_fence(Fence { id: self.fence_id(attempt), promotions }).await {
+                // Only the answer may have been lost.
+                Err(Trouble::Passing(why)) => {
+                    why_missing = format!("cannot raise the fence: {why}")
+                }
+                raised => raised?,
+            }
         }
         let fences = link.fences().await?;
-        let missing = (!self.is_fenced(&fences, attempt, &promotion)).then(|| NO_FENCE.to_owned());
+        let missing = (!self.is_fenced(&fences, attempt, &promotion)).then_some(why_missing);
         if let Some(reason) = self.foreign_fence(&fences).or(missing) {
             self.abort(attempt, reason).await?;
             return Ok(None);
