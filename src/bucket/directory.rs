@@ -47,7 +47,15 @@ fn entries(
     is_wanted: impl Fn(&str) -> bool,
 ) -> io::Result<Vec<(String, Option<Metadata>)>> {
     let listing = match fs::read_dir(folder) {
-        Err(cause) if cause.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+        Err(cause) if cause.kind() == ErrorKind::NotFound => {
+            // A link to a volume that is not mounted must not pass for a shorter back-up.
+            return match folder.ancestors().find(|path| path.is_symlink() && !path.exists()) {
+                Some(link) => {
+                    Err(io::Error::other(format!("the link {} leads nowhere", link.display())))
+                }
+                None => Ok(Vec::new()),
+            };
+        }
         listing => listing?,
     };
     let mut entries = Vec::new();
@@ -60,9 +68,9 @@ fn entries(
         }
         match fs::metadata(entry.path()) {
             Ok(metadata) => entries.push((name, Some(metadata))),
-            // The leader has pruned the file meanwhile, or a link leads nowhere.
+            Err(_) if entry.path().is_symlink() => entries.push((name, None)),
+            // The leader has pruned the file meanwhile.
             Err(cause) if cause.kind() == ErrorKind::NotFound => {}
-            Err(_) if entry.file_type()?.is_symlink() => entries.push((name, None)),
             Err(cause) => return Err(cause),
         }
     }
@@ -84,7 +92,6 @@ mod tests {
             fs::write(dir.path().join(name), "body").unwrap();
         }
         fs::create_dir(dir.path().join("4")).unwrap();
-        symlink("nowhere", dir.path().join("5")).unwrap();
 
         let listed = files(dir.path().to_owned(), "1".to_owned()).await.unwrap();
         assert_eq!(listed, [Listed { name: "2".to_owned(), size: 4 }]);
@@ -92,5 +99,17 @@ mod tests {
         assert!(folders(dir.path().join("missing")).await.unwrap().is_empty());
         // A store that cannot be read must not pass for an empty one.
         assert!(folders(dir.path().join("1")).await.is_err());
+    }
+
+    #[tokio::test]
+    async fn a_link_that_leads_nowhere_is_no_empty_folder() {
+        let dir = TempDir::new().unwrap();
+        symlink("unmounted", dir.path().join("span")).unwrap();
+
+        assert_eq!(folders(dir.path().to_owned()).await.unwrap(), ["span"]);
+        for folder in ["span", "span/log"] {
+            let failure = files(dir.path().join(folder), String::new()).await.unwrap_err();
+            assert!(failure.to_string().contains("span leads nowhere"), "{failure}");
+        }
     }
 }
