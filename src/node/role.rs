@@ -139,6 +139,11 @@ impl Handle {
         }
     }
 
+    /// Returns [`Leadership::removed`] without reading the role and the members, for the path of each call.
+    pub(crate) fn is_removed(&self) -> bool {
+        matches!(*self.shared.phase.borrow(), Phase::Removed)
+    }
+
     /// Returns whether this member runs, but takes no part in its cluster because it doubts its data.
     pub fn is_in_doubt(&self) -> bool {
         self.joined().is_ok_and(|running| running.inbox.suspension().is_some())

@@ -51,8 +51,7 @@ pub(super) enum Obstacle {
 
 impl Obstacle {
     fn of(etcd: &Etcd) -> Option<Self> {
-        let leadership = etcd.handle().leadership();
-        if leadership.removed {
+        if etcd.handle().is_removed() {
             return Some(Self::Removed);
         }
         if etcd.handle().is_joining() {
@@ -61,6 +60,7 @@ impl Obstacle {
         if etcd.shared.replay.has_ended() {
             return None;
         }
+        let leadership = etcd.handle().leadership();
         let is_follower = ![0, leadership.member_id].contains(&leadership.leader_id);
         is_follower.then_some(Self::CatchingUp)
     }
