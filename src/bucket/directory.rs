@@ -41,7 +41,7 @@ fn is_staged(name: &str) -> bool {
 /// Returns the wanted entries of a folder, and follows links. A missing folder is empty, as in a bucket.
 ///
 /// A link that cannot be followed has no metadata, and passes for a file and for a folder. If its name is
-/// one of the archive, reading it then fails with the cause. Any other name stops nothing.
+/// one of the archive, reading it then fails, or finds the object missing. Any other name stops nothing.
 fn entries(
     folder: &Path,
     is_wanted: impl Fn(&str) -> bool,

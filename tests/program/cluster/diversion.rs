@@ -98,7 +98,6 @@ async fn a_removed_member_that_stays_up_diverts_calls() {
     assert!(put.status.success(), "{put:?}");
 }
 
-/// Switches authentication on, with the user `root` and the password `x`.
 /// Returns a cluster whose member 3 is copying a snapshot from member 1.
 async fn with_copying_member() -> Cluster {
     let options = [("--snapshot-count", "50"), ("--snapshot-send-rate", "1MiB")];
